@@ -217,7 +217,7 @@ class InFile:
             ) from error
 
 
-class Gathered:
+class ReceivedParts:
     """The received parts of one message."""
 
     def __init__(self, parts: Parts, room: Callable[[int], InMemory | InFile]) -> None:

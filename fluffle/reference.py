@@ -28,7 +28,7 @@ from fluffle.schemas.schedules import Schedule
 from fluffle.schemas.toml_text import value_text
 
 _NAMES = {str: "text", int: "integer", float: "number", bool: "true or false", dict: "table"}
-_TAGGED = get_args(get_args(fluffle.schemas.steps.Step)[0])
+_TAGGED = get_args(get_args(fluffle.schemas.steps.UpdateStep)[0])
 _SCHEDULED = ("local_schedule", "version_schedule")
 _SCHEDULES = get_args(get_args(Schedule)[0])
 #: The classes of the ``[[update]]`` steps.

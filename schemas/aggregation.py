@@ -14,10 +14,10 @@ from fluffle.plugins.registry import STRATEGY
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas.table import (
     Fraction,
+    KeywordArguments,
     MayChange,
     NoEffect,
     OnlyWith,
-    Parameters,
     Positive,
     Table,
 )
@@ -62,7 +62,7 @@ class AggregationTable(Table):
     trigger: str = Field("updates", max_length=256)
     #: Keyword arguments of the trigger. trigger = "examples" needs the argument examples, the
     #: number of examples that closes the buffer.
-    trigger_parameters: Parameters | None = None
+    trigger_parameters: KeywordArguments | None = None
     #: The buffer closes this many seconds after the last version, even if the quorum is not
     #: reached.
     deadline_s: Positive = 10.0
@@ -121,7 +121,7 @@ class CustomParameters(AggregationTable):
     """A strategy from a file or an installed package."""
 
     #: Keyword arguments of the class.
-    parameters: Parameters | None = None
+    parameters: KeywordArguments | None = None
 
 
 def strategies() -> Mapping[str, type[AggregationTable]]:

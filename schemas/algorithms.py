@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 Asks = Literal["control-variate-I", "control-variate-II", "normaliser", "feddyn"]
 
 
-class FedProx(Table):
+class FedProxParameters(Table):
     """FedProx has no parameters here: its mu is ``training.proximal_mu``."""
 
 
-class Moon(Table):
+class MoonParameters(Table):
     """MOON (arXiv 2103.16257)."""
 
     #: The weight of the contrastive loss.
@@ -39,14 +39,14 @@ class Moon(Table):
     temperature: Positive = 0.5
 
 
-class Ditto(Table):
+class DittoParameters(Table):
     """Ditto (arXiv 2012.04221)."""
 
     #: How strongly the personal model is pulled towards the global one (lambda).
     pull: NonNegative = 1.0
 
 
-class FedRep(Table):
+class FedRepParameters(Table):
     """FedRep (arXiv 2102.07078). ``[weights] keep`` selects the heads."""
 
     #: How many of ``training.epochs`` train the head. The other epochs train the body. Default: all
@@ -56,10 +56,10 @@ class FedRep(Table):
 
 #: The values of ``training.algorithm``, each with its ``training.algorithm_parameters``.
 ALGORITHMS: Mapping[str, type[Table]] = {
-    "fedprox": FedProx,
-    "moon": Moon,
-    "ditto": Ditto,
-    "fedrep": FedRep,
+    "fedprox": FedProxParameters,
+    "moon": MoonParameters,
+    "ditto": DittoParameters,
+    "fedrep": FedRepParameters,
 }
 #: Algorithms whose clients keep state between turns.
 WITH_STATE = ("moon", "ditto")
@@ -112,7 +112,7 @@ def check_fedrep(experiment: Experiment) -> None:
             "training.algorithm = 'fedrep' needs the key weights.keep, which selects the client's "
             'own layers, for example keep = ["head/*"]'
         )
-    head = FedRep.model_validate(training.algorithm_parameters or {}).head_epochs
+    head = FedRepParameters.model_validate(training.algorithm_parameters or {}).head_epochs
     if training.epochs <= (head or 1):
         raise ValueError(
             f"fedrep: training.epochs = {training.epochs} must be larger than "

@@ -7,11 +7,11 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from fluffle.schemas.table import (
+    KeywordArguments,
     MayChange,
     NoEffect,
     NonNegative,
     OnlyWith,
-    Parameters,
     PlanTable,
     Positive,
 )
@@ -59,7 +59,7 @@ class TaskTable(PlanTable):
         _SYNTHETIC,
     ] = None
     #: Keyword arguments of your own task.
-    parameters: Parameters | None = None
+    parameters: KeywordArguments | None = None
 
 
 #: Partitions that come with Fluffle.
@@ -116,7 +116,7 @@ class PartitionTable(PlanTable):
     #: The largest number of examples of a client. Default: no limit.
     examples_per_client: int | None = Field(None, ge=1, le=2**31)
     #: Keyword arguments of your own partition.
-    parameters: Parameters | None = None
+    parameters: KeywordArguments | None = None
 
     @model_validator(mode="after")
     def _parameters_are_for_others(self) -> Self:

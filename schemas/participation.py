@@ -6,7 +6,15 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from fluffle.schemas.table import Fraction, MayChange, OnlyWith, Parameters, Positive, Range, Table
+from fluffle.schemas.table import (
+    Fraction,
+    KeywordArguments,
+    MayChange,
+    OnlyWith,
+    Positive,
+    Range,
+    Table,
+)
 
 #: The name of a site, which is also its user on the broker. The name must not contain dots, because
 #: the permission for a site's queues (``site.…``) could then also match the queues of another site.
@@ -39,7 +47,7 @@ class ParticipationTable(Table):
     #: or a selection of an installed package. See docs/simulate.md.
     selection: str = Field("uniform", max_length=256)
     #: Keyword arguments of the selection.
-    selection_parameters: Parameters | None = None
+    selection_parameters: KeywordArguments | None = None
     #: Select only clients that are available, and neither busy nor resting. This key has an effect
     #: only under the virtual clock; under the real clock, any client can be selected. false: an
     #: unavailable client can also be selected, and its turn waits until the client is available.

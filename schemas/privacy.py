@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from fluffle.plugins.registry import MECHANISM
-from fluffle.schemas.table import Fraction, NoEffect, OnlyWith, Parameters, Positive, Table
+from fluffle.schemas.table import Fraction, KeywordArguments, NoEffect, OnlyWith, Positive, Table
 
 if TYPE_CHECKING:
     from fluffle.schemas.experiment import Experiment
@@ -46,7 +46,7 @@ class PrivacyTable(Table):
     #: experiment file, or a mechanism of an installed package.
     mechanism: str = Field("gaussian", max_length=256)
     #: Keyword arguments of your own mechanism.
-    parameters: Parameters | None = None
+    parameters: KeywordArguments | None = None
     #: How a cohort is selected. poisson: each client independently and secretly, with probability
     #: participation.sampling_rate. The secrecy makes epsilon smaller. Default: cohorts of a fixed
     #: size, selected without secrecy.

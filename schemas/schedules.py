@@ -56,7 +56,7 @@ class Cosine(_Schedule):
         return self.floor + (1 - self.floor) * (1 + cosine) / 2
 
 
-class Step(_Schedule):
+class StepDecay(_Schedule):
     """Multiply the rate by a factor at regular intervals, in steps or versions."""
 
     #: The name of the schedule.
@@ -70,4 +70,4 @@ class Step(_Schedule):
         return float(self.factor ** (t // self.every))
 
 
-Schedule = Annotated[Constant | Cosine | Step, Field(discriminator="kind")]
+Schedule = Annotated[Constant | Cosine | StepDecay, Field(discriminator="kind")]

@@ -25,9 +25,9 @@ CAPACITY = 2**31 - 1
 #: rounding, a model would learn little.
 COARSEST = 2**8
 
-Key = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+PublicKey = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 #: Public signing keys, by client.
-Keys = Annotated[dict[str, Key], Field(min_length=1), AfterValidator(Arguments)]
+Keys = Annotated[dict[str, PublicKey], Field(min_length=1), AfterValidator(Arguments)]
 
 
 class SecureTable(Table):
@@ -36,7 +36,7 @@ class SecureTable(Table):
     #: The helper's public key (X25519, 64 hexadecimal digits), as ``fluffle helper`` prints it.
     #: Default: the run starts its own helper in its own process. Use this default only for
     #: simulations, because the operator of the run could then see every update.
-    helper_key: Key | None = None
+    helper_key: PublicKey | None = None
     #: The helper unmasks only sums of at least this many different clients.
     min_clients: int = Field(3, ge=2, le=1_000_000)
     #: The largest weight of an update. The weight of each update is a whole number from 1 to
@@ -61,7 +61,7 @@ class SecureTable(Table):
 class SecurePlan(Table):
     """What clients must know for secure aggregation, as a part of the plan."""
 
-    helper_key: Key
+    helper_key: PublicKey
     min_clients: int = Field(ge=2)
     max_weight: int = Field(ge=1)
     max_value: Positive

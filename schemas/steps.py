@@ -11,7 +11,17 @@ from fluffle.schemas.transforms.custom import Custom
 from fluffle.schemas.transforms.rounding import Cast, Quantise
 from fluffle.schemas.transforms.sparse import Sparsify
 
-__all__ = ["Cast", "Clip", "Custom", "Noise", "Quantise", "Sparsify", "Step", "Steps", "remembers"]
+__all__ = [
+    "Cast",
+    "Clip",
+    "Custom",
+    "Noise",
+    "Quantise",
+    "Sparsify",
+    "Steps",
+    "UpdateStep",
+    "remembers",
+]
 
 #: The steps that come with Fluffle.
 KINDS = ("clip", "noise", "top_k", "random_k", "cast", "quantise")
@@ -22,7 +32,7 @@ def _tag(step: Any) -> str:
     return kind if kind in KINDS else "custom"
 
 
-Step = Annotated[
+UpdateStep = Annotated[
     Annotated[Clip, Tag("clip")]
     | Annotated[Noise, Tag("noise")]
     | Annotated[Sparsify, Tag("top_k")]
@@ -34,7 +44,7 @@ Step = Annotated[
 ]
 
 
-def _in_order(steps: tuple[Step, ...]) -> tuple[Step, ...]:
+def _in_order(steps: tuple[UpdateStep, ...]) -> tuple[UpdateStep, ...]:
     if sum(isinstance(step, Sparsify) for step in steps) > 1:
         raise ValueError("[[update]] can have top_k or random_k only once")
     if any(isinstance(step, Cast | Quantise) for step in steps[:-1]):
@@ -44,10 +54,12 @@ def _in_order(steps: tuple[Step, ...]) -> tuple[Step, ...]:
 
 #: The steps, in the order in which clients apply them. The aggregator reverses the last step first.
 Steps = Annotated[
-    tuple[Step, ...], Field(strict=False, min_length=1, max_length=8), AfterValidator(_in_order)
+    tuple[UpdateStep, ...],
+    Field(strict=False, min_length=1, max_length=8),
+    AfterValidator(_in_order),
 ]
 
 
-def remembers(steps: tuple[Step, ...]) -> bool:
+def remembers(steps: tuple[UpdateStep, ...]) -> bool:
     """Returns whether one of these steps makes clients keep values for their next update."""
     return any(isinstance(step, Sparsify) and step.error_feedback for step in steps)

@@ -32,7 +32,7 @@ class Arguments(dict[str, Any]):
 #: The types that a parameter of user code may have.
 Scalar = bool | int | float | str | list[bool | int | float | str]
 #: Keyword arguments of a user's class.
-Parameters = Annotated[dict[str, Scalar], AfterValidator(Arguments)]
+KeywordArguments = Annotated[dict[str, Scalar], AfterValidator(Arguments)]
 
 
 class NoEffect(ValueError):

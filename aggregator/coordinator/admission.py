@@ -25,7 +25,7 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas.messages import INITIALISE, FromWorker, assignment_id, resident_update_id
-from fluffle.schemas.steps import Step
+from fluffle.schemas.steps import UpdateStep
 from fluffle.schemas.tensors import Array, Spec, is_float, spec
 
 #: Every reason to reject a message, with its meaning.
@@ -106,7 +106,7 @@ class Rules:
     residents: Collection[str]
     max_staleness: int | None
     #: The steps that clients apply to an update before they send it.
-    steps: Sequence[Step]
+    steps: Sequence[UpdateStep]
     #: The folder of the experiment's files.
     code: Path | None = None
 
@@ -199,7 +199,7 @@ def own_id(update_id: str, run_id: str, client: str, turn: int, base_version: in
 
 
 def restored(
-    update: ClientUpdate, steps: Sequence[Step], expected: Spec, code: Path | None = None
+    update: ClientUpdate, steps: Sequence[UpdateStep], expected: Spec, code: Path | None = None
 ) -> tuple[ClientUpdate, str | None]:
     """Reverse the steps that the client applied before it sent the update. Returns the restored
     update and None, or the unchanged update and the reason for rejecting it.

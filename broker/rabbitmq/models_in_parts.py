@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fluffle.broker.memory_queues import Newest
-from fluffle.broker.parts import NAME, PART_BYTES, Gathered, InMemory, Parts, joined
+from fluffle.broker.parts import NAME, PART_BYTES, InMemory, Parts, ReceivedParts, joined
 from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.consumer import Consumer
 from fluffle.broker.transport import Envelope
@@ -29,7 +29,7 @@ class ModelsInParts:
         self._newest = Newest()
         #: The notice of the model that is being collected; None until this notice arrives.
         self._notice: Envelope | None = None
-        self._gathered: Gathered | None = None
+        self._gathered: ReceivedParts | None = None
         self._reader: Consumer | None = None
         #: Whether parts of a newer model arrived although some of this model's are missing. The
         #: missing parts of this model then never arrive.
@@ -78,7 +78,7 @@ class ModelsInParts:
         parts = Parts.of(notice.headers) if notice is not None else None
         if parts is None:
             return
-        self._notice, self._gathered = notice, Gathered(parts, InMemory)
+        self._notice, self._gathered = notice, ReceivedParts(parts, InMemory)
         self._reader = Consumer(
             self._link,
             lambda _channel: self._stream,
@@ -103,7 +103,7 @@ class ModelsInParts:
         if reader.offset is not None:
             reader.go_on_after(reader.offset)
         if self._notice is None and (parts := Parts.begun(part)) is not None:
-            self._gathered = Gathered(parts, InMemory)
+            self._gathered = ReceivedParts(parts, InMemory)
         gathered = self._gathered
         if gathered is None:
             return
@@ -114,7 +114,7 @@ class ModelsInParts:
         if self._notice is not None:
             self._look_at(self._notice, gathered)
 
-    def _look_at(self, notice: Envelope, gathered: Gathered) -> None:
+    def _look_at(self, notice: Envelope, gathered: ReceivedParts) -> None:
         """Check whether all parts have arrived, or whether a missing part can no longer arrive."""
         complete = gathered.complete
         if complete:

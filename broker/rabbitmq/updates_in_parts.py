@@ -21,9 +21,9 @@ from fluffle.broker.parts import (
     MISSING_S,
     PART,
     PART_BYTES,
-    Gathered,
     InFile,
     Parts,
+    ReceivedParts,
     joined,
 )
 from fluffle.broker.rabbitmq.caretaker import OptionalQueue
@@ -110,7 +110,7 @@ class Transfer:
     """An update that arrives in parts. This object is also the receipt of the complete update."""
 
     key: _Key
-    gathered: Gathered
+    gathered: ReceivedParts
     #: When the last part arrived, by the clock ``UpdatesInParts._now``.
     at: float = 0.0
     parts: list[Delivery] = field(default_factory=list)
@@ -230,7 +230,7 @@ class UpdatesInParts:
                 of_each = Counter(t.key[0] for t in without)
                 self._forget(min(without, key=lambda t: (-of_each[t.key[0]], t.at)))
         room = partial(InFile, folder=self._folder)
-        return self._transfers.setdefault(key, Transfer(key, Gathered(parts, room)))
+        return self._transfers.setdefault(key, Transfer(key, ReceivedParts(parts, room)))
 
     def _forget(self, transfer: Transfer) -> None:
         size = human_bytes(transfer.gathered.parts.size)

@@ -38,7 +38,7 @@ _RESULTS, _COSTS = ("accuracy", "time_s"), ("target_time_s", "reached")
 
 
 @dataclass(frozen=True)
-class Column:
+class PrintedColumn:
     """A column of a printed table, with its cells as text."""
 
     head: str
@@ -89,7 +89,7 @@ def is_spread(name: str, rows: Sequence[Row]) -> bool:
 
 def table(
     rows: Sequence[Row], names: Sequence[str], settings: Sequence[str], target: float | None = None
-) -> list[Column]:
+) -> list[PrintedColumn]:
     """Returns these columns as text. Settings and seeds are shown as they were given."""
     return [
         _setting(rows, name)
@@ -99,7 +99,7 @@ def table(
     ]
 
 
-def latex(made: Sequence[Column], caption: str = "") -> str:
+def latex(made: Sequence[PrintedColumn], caption: str = "") -> str:
     """Returns the table in LaTeX (booktabs). With a caption, LaTeX chooses the table's place."""
     heads = [[_escaped(_capital(column.head)) for column in made]]
     heads += [[_escaped(column.unit) for column in made]] if any(c.unit for c in made) else []
@@ -121,7 +121,7 @@ def latex(made: Sequence[Column], caption: str = "") -> str:
     return "\n".join(lines) + "\n"
 
 
-def markdown(made: Sequence[Column], caption: str = "") -> str:
+def markdown(made: Sequence[PrintedColumn], caption: str = "") -> str:
     """Returns the table in Markdown, with its caption above it."""
     lines = [
         f"| {' | '.join(_in_markdown(_capital(column.title), '', False) for column in made)} |",
@@ -135,12 +135,12 @@ def _capital(head: str) -> str:
     return head[:1].upper() + head[1:]
 
 
-def _rows(made: Sequence[Column], form: Callable[[str, str, bool], str]) -> list[list[str]]:
+def _rows(made: Sequence[PrintedColumn], form: Callable[[str, str, bool], str]) -> list[list[str]]:
     count = len(made[0].cells) if made else 0
     return [[form(*column.cells[i], i in column.best) for column in made] for i in range(count)]
 
 
-def _setting(rows: Sequence[Row], name: str) -> Column:
+def _setting(rows: Sequence[Row], name: str) -> PrintedColumn:
     values = [row.get(name) for row in rows]
     is_number = all(isinstance(v, int | float) and not isinstance(v, bool) for v in values)
     return _of_text(_head(name), [shown(value) for value in values], is_number)
@@ -150,7 +150,7 @@ def _head(name: str) -> str:
     return _HEADS.get(name, name.replace("_", " "))
 
 
-def _column(rows: Sequence[Row], name: str, target: float | None) -> Column:
+def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColumn:
     values = [row.get(name) for row in rows]
     head = _head(name)
     if name == "reached":
@@ -174,11 +174,11 @@ def _column(rows: Sequence[Row], name: str, target: float | None) -> Column:
     under = f"({unit})" if unit else ""
     if name.startswith("target_") and target is not None:
         under = f"to {target * 100:.4g} % {under}".strip()
-    return Column(head, under, cells, _best(rows, name, cells), True)
+    return PrintedColumn(head, under, cells, _best(rows, name, cells), True)
 
 
-def _of_text(head: str, texts: Sequence[str], is_number: bool) -> Column:
-    return Column(head, "", [(text, "") for text in texts], frozenset(), is_number)
+def _of_text(head: str, texts: Sequence[str], is_number: bool) -> PrintedColumn:
+    return PrintedColumn(head, "", [(text, "") for text in texts], frozenset(), is_number)
 
 
 def _unit(name: str, most: float) -> tuple[float, str]:

@@ -14,7 +14,7 @@ from fluffle.commands.summary import print_json
 
 app = typer.Typer(help="Look at the audit log of a site.", no_args_is_help=True)
 
-Log = Annotated[Path, typer.Argument(help="The site's audit.jsonl.")]
+LogFile = Annotated[Path, typer.Argument(help="The site's audit.jsonl.")]
 _COLUMNS = (
     *("n", "time", "what", "type", "run_id", "version", "base_version", "bytes", "rho", "why"),
     *("objection", "message_id", "body_sha256", "sha256"),
@@ -22,7 +22,7 @@ _COLUMNS = (
 
 
 @app.command(cls=options.Command)
-def verify(log: Log, head: str = "", json: options.OneObject = False) -> None:
+def verify(log: LogFile, head: str = "", json: options.OneObject = False) -> None:
     """Check that no line of the log was changed, removed or added.
 
     head: A hash that an earlier check printed. The log must still contain this hash.
@@ -37,7 +37,7 @@ def verify(log: Log, head: str = "", json: options.OneObject = False) -> None:
 
 
 @app.command(cls=options.Command)
-def export(log: Log, out: Path | None = None) -> None:
+def export(log: LogFile, out: Path | None = None) -> None:
     """Check the log, and write it as a table (CSV).
 
     out: The CSV file to write. Default: standard output.

@@ -24,7 +24,7 @@ from fluffle.worker.training.runtime import configure, import_ahead
 
 
 @dataclass(frozen=True, kw_only=True)
-class Site:
+class SiteOptions:
     """The options with which an operator starts a site."""
 
     client: str
@@ -57,7 +57,9 @@ class Site:
 
 
 def reside(
-    site: Site, gated: Callable[[RabbitMQWorkerPort], Gate], states: ClientStates | None = None
+    site: SiteOptions,
+    gated: Callable[[RabbitMQWorkerPort], Gate],
+    states: ClientStates | None = None,
 ) -> None:
     """Take part in runs until they end, or a signal arrives. Raises: UserError.
 

@@ -84,7 +84,7 @@ def wait_to_be_told(outcome: str) -> None:
             pass
 
 
-class Service(Protocol):
+class Stoppable(Protocol):
     """A service that works until it is stopped."""
 
     def run(self) -> None:
@@ -96,7 +96,7 @@ class Service(Protocol):
         ...
 
 
-def serve(service: Service, close: Callable[[], None], parent: int) -> None:
+def serve(service: Stoppable, close: Callable[[], None], parent: int) -> None:
     """Run the service until the run ends, a signal arrives, or the process with the id ``parent``
     ends. If ``parent`` is 0, the service does not watch a process.
     """

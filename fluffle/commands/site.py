@@ -318,12 +318,12 @@ def leave(folder: Folder) -> None:
 
 
 def _join(joined: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> None:
-    from fluffle.commands.reside import Site, reside
+    from fluffle.commands.reside import SiteOptions, reside
     from fluffle.worker.site.audit import AuditLog
     from fluffle.worker.site.gate import Gate
     from fluffle.worker.site.policy import SitePolicy
 
-    site = Site(
+    site = SiteOptions(
         client=joined.name,
         url=joined.url,
         federation=joined.federation,

@@ -15,7 +15,7 @@ from fluffle.commands import options
 from fluffle.schemas import UserError
 
 if TYPE_CHECKING:
-    from fluffle.commands.reside import Site
+    from fluffle.commands.reside import SiteOptions
 
 _log = logging.getLogger(__name__)
 
@@ -87,9 +87,9 @@ def worker(
             raise UserError(
                 "--client-id: a site trains on real data and cannot use --simulate-devices"
             )
-        from fluffle.commands.reside import Site
+        from fluffle.commands.reside import SiteOptions
 
-        site = Site(
+        site = SiteOptions(
             client=client_id,
             url=url,
             federation=federation,
@@ -154,7 +154,11 @@ def worker(
 
 
 def _reside(
-    site: Site, helper_key: str, signing_key: Path | None, journal: Path | None, state: Path | None
+    site: SiteOptions,
+    helper_key: str,
+    signing_key: Path | None,
+    journal: Path | None,
+    state: Path | None,
 ) -> None:
     """Take part as a site without a policy file. Raises: UserError."""
     from fluffle.broker.tracing import wanted

@@ -19,7 +19,7 @@ from fluffle.flower.releases import MetricRecord, RecordDict, Result
 from fluffle.flower.serving import serve
 from fluffle.flower.started import Started, changes
 from fluffle.flower.strategies import tables
-from fluffle.flower.task import NAME, Clients, Sent, by_place, statistics_of
+from fluffle.flower.task import NAME, AppClients, Sent, by_place, statistics_of
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.tensors import dtype_name
@@ -57,7 +57,7 @@ def run_app(
                 "The ServerApp starts a second run, but --out names the folder of only one run. "
                 "Remove --out, and each run gets its own folder."
             )
-        first = started.initial(Clients(load(app.folder, app.clientapp), clients, chosen).ask)
+        first = started.initial(AppClients(load(app.folder, app.clientapp), clients, chosen).ask)
         document = {
             "experiment": {"name": app.name, "versions": started.rounds},
             "task": {"name": NAME, "clients": clients},

@@ -10,7 +10,7 @@ from matplotlib.ticker import MaxNLocator, NullFormatter
 from numpy.typing import NDArray
 
 from fluffle.report import style
-from fluffle.report.data import Floats, Ints, Run, Turns
+from fluffle.report.data import Floats, Ints, RunData, TurnTimes
 from fluffle.schemas.durations import seconds_unit
 
 #: The most rows and columns of a heat map. With more clients or versions, several share a cell.
@@ -24,7 +24,7 @@ _GROUPS = 10
 _WORST = "client_accuracy_worst"
 
 
-def response_times(runs: list[Run]) -> Figure:
+def response_times(runs: list[RunData]) -> Figure:
     """Plots response times as heat maps: base versions on x, clients from fast to slow on y."""
     shown = [run for run in runs if len(run.updates.client)]
     if not shown:
@@ -70,7 +70,7 @@ def response_times(runs: list[Run]) -> Figure:
     return figure
 
 
-def participation(runs: list[Run]) -> Figure:
+def participation(runs: list[RunData]) -> Figure:
     """Plots the counted updates per client (mean = 1) for ten groups, from fast to slow clients."""
     shares = [_participation(run) for run in runs]
     if not any(len(share) > 1 for share, _ in shares):
@@ -95,7 +95,7 @@ def participation(runs: list[Run]) -> Figure:
     return figure
 
 
-def timeline(runs: list[Run]) -> Figure:
+def timeline(runs: list[RunData]) -> Figure:
     """Plots the turns of clients over time, with a panel for each run that has events."""
     shown = [(run, run.turns) for run in runs if run.turns is not None and len(run.turns.client)]
     if not shown:
@@ -135,7 +135,7 @@ def timeline(runs: list[Run]) -> Figure:
     return figure
 
 
-def by_client(runs: list[Run]) -> Figure:
+def by_client(runs: list[RunData]) -> Figure:
     """Plots clients' accuracies: the worst tenth, and the standard deviation over all clients."""
     if not any(run.evaluations.count(_WORST) for run in runs):
         raise style.Empty("")
@@ -175,7 +175,7 @@ _OUTCOMES = {
 }
 
 
-def _bars(axes: Axes, turns: Turns, who: NDArray[np.str_], until_s: float, by: float) -> None:
+def _bars(axes: Axes, turns: TurnTimes, who: NDArray[np.str_], until_s: float, by: float) -> None:
     lane = {client: index for index, client in enumerate(who)}
     gap = until_s * 0.002
     for outcome, (_, fill) in _OUTCOMES.items():
@@ -186,14 +186,14 @@ def _bars(axes: Axes, turns: Turns, who: NDArray[np.str_], until_s: float, by: f
         axes.barh(rows, drawn / by, 0.72, left=start / by, color=fill, linewidth=0)
 
 
-def _window(turns: Turns, who: NDArray[np.str_]) -> float:
+def _window(turns: TurnTimes, who: NDArray[np.str_]) -> float:
     """Returns the end of a timeline. Until then, these clients have at most ``_TURNS`` turns."""
     of = np.isin(turns.client, who)
     last = np.sort(turns.start_s[of])[: _TURNS + 1]
     return float(last[-1]) if len(last) > _TURNS else float(turns.end_s[of].max())
 
 
-def _lanes(turns: Turns, most: int) -> NDArray[np.str_]:
+def _lanes(turns: TurnTimes, most: int) -> NDArray[np.str_]:
     """Returns up to ``most`` clients, evenly spaced, from the fastest to the slowest."""
     names, _ = _by_speed(turns.client, turns.end_s - turns.start_s)
     chosen = np.linspace(0, len(names) - 1, min(len(names), most)).round().astype(int)
@@ -216,7 +216,7 @@ def _by_speed(
     return names[order], np.argsort(order)[index]
 
 
-def _cells(run: Run) -> tuple[Floats, NDArray[np.str_]]:
+def _cells(run: RunData) -> tuple[Floats, NDArray[np.str_]]:
     """Returns the cells of a heat map (rows: clients, columns: versions), and the clients, fastest
     first. A cell has the mean response time, or NaN if it has no updates.
     """
@@ -239,7 +239,7 @@ def _name_rows(axes: Axes, names: NDArray[np.str_]) -> None:
         axes.set_ylabel(f"{len(names):,} clients")
 
 
-def _participation(run: Run) -> tuple[Floats, int]:
+def _participation(run: RunData) -> tuple[Floats, int]:
     """Returns the counted updates per client in each group of clients, relative to the mean of all
     clients, and the number of clients with a counted update.
     """

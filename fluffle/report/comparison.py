@@ -10,30 +10,30 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fluffle.report.data import Run
+from fluffle.report.data import RunData
 from fluffle.report.series import Series
 from fluffle.schemas.messages import VALIDATION
 
 
-def last_measured(run: Run, metric: str) -> float | None:
+def last_measured(run: RunData, metric: str) -> float | None:
     """Returns the last value of a metric that a run has measured; None if there is none."""
     _, values = run.evaluations.measured(metric)
     return float(values[-1]) if len(values) else None
 
 
-def main_metric(runs: Sequence[Run]) -> str:
+def main_metric(runs: Sequence[RunData]) -> str:
     """Returns the accuracy if every run measures it; otherwise the loss."""
     every = all(last_measured(run, "accuracy") is not None for run in runs)
     return "accuracy" if every else "loss"
 
 
-def main_curve(runs: Sequence[Run]) -> str:
+def main_curve(runs: Sequence[RunData]) -> str:
     """Returns the metric that curves show by default: the first that every run measured."""
     common = [n for n in runs[0].evaluations.names if all(n in r.evaluations.names for r in runs)]
     return common[0] if common else "accuracy"
 
 
-def curve_of(runs: Sequence[Run], metric: str) -> str:
+def curve_of(runs: Sequence[RunData], metric: str) -> str:
     """Returns the name of the metric whose curve is drawn if the user asks for ``metric``. If
     ``metric`` was measured only at the end of runs, returns the same metric on validation examples.
     """

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluffle.report.data import Floats, Run
+from fluffle.report.data import Floats, RunData
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,7 @@ class Spent:
     cost: float | None
 
 
-def worker_hours(run: Run, until_s: Floats) -> Floats:
+def worker_hours(run: RunData, until_s: Floats) -> Floats:
     """Returns the total hours of all workers until these times (seconds since the start).
 
     Under the virtual clock, each client in training has its own worker, so there are
@@ -41,7 +41,7 @@ def worker_hours(run: Run, until_s: Floats) -> Floats:
     return total / 3600
 
 
-def spent(run: Run, version: int) -> Spent:
+def spent(run: RunData, version: int) -> Spent:
     """Returns what the run had cost when this version was made. Version -1 is the last one."""
     made_s = run.versions.made_s[version]
     hours = float(worker_hours(run, np.array([made_s]))[0])
@@ -55,19 +55,19 @@ def spent(run: Run, version: int) -> Spent:
     )
 
 
-def reached(run: Run, target: float) -> int | None:
+def reached(run: RunData, target: float) -> int | None:
     """Returns the first evaluated version with at least this accuracy; None if there is none."""
     there = run.evaluations.version[run.evaluations.decisive >= target]
     return int(there[0]) if len(there) else None
 
 
-def target_of(runs: list[Run]) -> float | None:
+def target_of(runs: list[RunData]) -> float | None:
     """Returns the target accuracy of the first run that has a target; None if no run has one."""
     targets = (run.experiment.experiment.target_accuracy for run in runs)
     return next((target for target in targets if target is not None), None)
 
 
-def common_currency(runs: list[Run]) -> str | None:
+def common_currency(runs: list[RunData]) -> str | None:
     """Returns the currency of the runs' prices; None if a price is missing or currencies differ."""
     currencies = {run.experiment.cost.currency if run.experiment.cost else None for run in runs}
     return currencies.pop() if len(currencies) == 1 else None

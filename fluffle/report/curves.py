@@ -19,14 +19,14 @@ from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
 
 from fluffle.report import style
 from fluffle.report.costs import common_currency, target_of, worker_hours
-from fluffle.report.data import Floats, Run
+from fluffle.report.data import Floats, RunData
 from fluffle.report.series import Series, are_groups, series_of
 from fluffle.schemas import UserError
 from fluffle.schemas.durations import seconds_unit
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.sizes import bytes_unit
 
-X = Callable[[Run], Floats]
+X = Callable[[RunData], Floats]
 #: Metrics in percent, which may have a target.
 ACCURACIES = ("accuracy", f"{VALIDATION}accuracy")
 #: With at least this many evaluations, the axis leaves out the lowest tenth of the values.
@@ -39,7 +39,7 @@ _MARKERS = 6
 _BANDS = 3
 
 
-def by_time(runs: Sequence[Run]) -> tuple[X, str]:
+def by_time(runs: Sequence[RunData]) -> tuple[X, str]:
     """Returns the time at which each version was made."""
     by, unit = seconds_unit(max(run.elapsed_s for run in runs))
     clocks = {run.clock for run in runs}
@@ -47,22 +47,22 @@ def by_time(runs: Sequence[Run]) -> tuple[X, str]:
     return lambda run: run.versions.made_s / by, f"{clock} ({unit})"
 
 
-def by_updates(runs: Sequence[Run]) -> tuple[X, str]:
+def by_updates(runs: Sequence[RunData]) -> tuple[X, str]:
     """Returns the number of updates that were counted up to each version."""
     return lambda run: run.versions.updates.astype(float), "updates counted"
 
 
-def by_bytes(runs: Sequence[Run]) -> tuple[X, str]:
+def by_bytes(runs: Sequence[RunData]) -> tuple[X, str]:
     """Returns the number of bytes that were sent and received up to each version."""
     by, unit = bytes_unit(max(run.versions.bytes[-1] for run in runs))
     return lambda run: run.versions.bytes / by, f"models and updates sent ({unit})"
 
 
-def by_cost(runs: Sequence[Run]) -> tuple[X, str]:
+def by_cost(runs: Sequence[RunData]) -> tuple[X, str]:
     """Returns the price up to each version; without a common currency, the hours of all workers."""
     currency = common_currency(list(runs))
 
-    def spent(run: Run) -> Floats:
+    def spent(run: RunData) -> Floats:
         hours = worker_hours(run, run.versions.made_s)
         table = run.experiment.cost
         return hours * table.price_per_worker_hour if currency and table else hours
@@ -73,7 +73,7 @@ def by_cost(runs: Sequence[Run]) -> tuple[X, str]:
 AXES = {"time": by_time, "updates": by_updates, "bytes": by_bytes, "cost": by_cost}
 
 
-def one_metric(runs: Sequence[Run], metric: str, by: str) -> Figure:
+def one_metric(runs: Sequence[RunData], metric: str, by: str) -> Figure:
     """Plots one metric of all runs. Raises: UserError if no run has measured the metric."""
     measured = sorted(metrics_in(runs))
     if metric not in measured:
@@ -82,7 +82,7 @@ def one_metric(runs: Sequence[Run], metric: str, by: str) -> Figure:
         return _figure(list(runs), [metric], *AXES[by](runs))
 
 
-def progress(runs: list[Run], by: str) -> Figure:
+def progress(runs: list[RunData], by: str) -> Figure:
     """Plots all metrics by time or another of ``AXES``, with a panel for each. Raises: Empty."""
     found = curves_in(runs)[:_PANELS]
     if not found:
@@ -93,13 +93,13 @@ def progress(runs: list[Run], by: str) -> Figure:
     return _figure(runs, found, *AXES[by](runs))
 
 
-def metrics_in(runs: Sequence[Run]) -> list[str]:
+def metrics_in(runs: Sequence[RunData]) -> list[str]:
     """Returns the names of the measured metrics, beginning with those that most runs have."""
     names = list(dict.fromkeys(name for run in runs for name in run.evaluations.names))
     return sorted(names, key=lambda n: -sum(n in run.evaluations.names for run in runs))
 
 
-def curves_in(runs: Sequence[Run]) -> list[str]:
+def curves_in(runs: Sequence[RunData]) -> list[str]:
     """Returns the metrics that a run measured more than once; if there are none, all metrics."""
     names = metrics_in(runs)
     return [name for name in names if any(run.evaluations.count(name) > 1 for run in runs)] or names
@@ -140,12 +140,14 @@ def ends(series: Series, x_of: X, name: str) -> tuple[Floats, Floats]:
     return x, y
 
 
-def _figure(runs: list[Run], names: list[str], x_of: X, x_label: str) -> Figure:
+def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Figure:
     series = series_of(runs)
     differ = len({len(one.runs) for one in series}) > 1
     labels = [one.label + f" ({len(one.runs)} seeds)" * differ for one in series]
     shown = labels if len(series) > 1 or are_groups(series) else []
-    figure = style.Picture(figsize=(style.COLUMN, 0.35 + 1.75 * len(names)), layout="constrained")
+    figure = style.NotebookFigure(
+        figsize=(style.COLUMN, 0.35 + 1.75 * len(names)), layout="constrained"
+    )
     panels = figure.subplots(len(names), 1, squeeze=False, sharex=True)[:, 0]
     target = target_of(runs)
     for axes, name in zip(panels, names, strict=True):

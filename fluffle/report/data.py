@@ -91,7 +91,7 @@ class Evaluations:
 
 
 @dataclass(frozen=True, eq=False)
-class Updates:
+class UpdateArrays:
     """The aggregated updates; shape (updates,)."""
 
     client: NDArray[np.str_]
@@ -106,7 +106,7 @@ class Updates:
 
 
 @dataclass(frozen=True, eq=False)
-class Turns:
+class TurnTimes:
     """The turns of all clients; shape (turns,)."""
 
     client: NDArray[np.str_]
@@ -118,7 +118,7 @@ class Turns:
 
 
 @dataclass(frozen=True, eq=False)
-class Run:
+class RunData:
     """One run of a report."""
 
     folder: Path
@@ -132,7 +132,7 @@ class Run:
     elapsed_s: float
     versions: Versions
     evaluations: Evaluations
-    updates: Updates
+    updates: UpdateArrays
     dropouts: int
     #: The traffic of all clients, by what became of their messages (``sums.traffic``).
     traffic: dict[str, sums.Traffic]
@@ -148,7 +148,7 @@ class Run:
     #: Mean, spread and other numbers of clients' own models; empty if they have none.
     personal: Mapping[str, float]
     #: None if the folder has no events. Only the virtual clock records events.
-    turns: Turns | None
+    turns: TurnTimes | None
     #: The name that the user gave to the run's settings; empty if there is none.
     name: str = ""
 
@@ -158,7 +158,7 @@ class Run:
         return "virtual time" if self.virtual else "time"
 
 
-def read_runs(folders: Sequence[Path]) -> list[Run]:
+def read_runs(folders: Sequence[Path]) -> list[RunData]:
     """Read the runs in these folders, except for damaged ones (``of_each``). Raises: UserError."""
     labels = dict(zip(folders, _labels(folders), strict=True))
     names = names_of(folders)
@@ -168,14 +168,14 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
     )
 
 
-def read_run(folder: Path, label: str) -> Run:
+def read_run(folder: Path, label: str) -> RunData:
     """Read the run in this folder, finished or not. Raises: UserError."""
     with opened(folder) as ledger:
         now = facts(ledger)
         if now.version < 0:
             raise UserError(f"{folder} has nothing to report yet: the run has no version")
         spent = _epsilons(ledger)
-        return Run(
+        return RunData(
             folder=folder,
             label=label,
             status=now.status,
@@ -218,10 +218,10 @@ def _evaluations(ledger: LedgerReader) -> Evaluations:
     return Evaluations(np.array([version for version, *_ in rows], np.int64), metrics)
 
 
-def _updates(ledger: LedgerReader) -> Updates:
+def _updates(ledger: LedgerReader) -> UpdateArrays:
     names = ("client", "worker", "base_version", "staleness", "slot_s", "COALESCE(version, -1)")
     kinds = (np.str_, np.str_, np.int64, np.int64, float, np.int64)
-    return Updates(*_columns(updates(ledger, names, "turn"), kinds))
+    return UpdateArrays(*_columns(updates(ledger, names, "turn"), kinds))
 
 
 def _columns(rows: Sequence[Sequence[Any]], kinds: Sequence[type]) -> Iterator[NDArray[Any]]:
@@ -244,7 +244,7 @@ def _confusion(path: Path, version: int) -> Ints | None:
     return counts if found["version"] == version else None
 
 
-def _turns(path: Path, elapsed_s: float) -> Turns | None:
+def _turns(path: Path, elapsed_s: float) -> TurnTimes | None:
     if not path.is_file():
         return None
     started: dict[int, tuple[str, float]] = {}
@@ -262,7 +262,7 @@ def _turns(path: Path, elapsed_s: float) -> Turns | None:
             except (ValueError, KeyError, TypeError):
                 raise UserError(f"{path}: line {number} is not an event of a run") from None
     rows = [(*start, *ended.get(turn, (elapsed_s, "open"))) for turn, start in started.items()]
-    return Turns(*_columns(rows, (np.str_, float, float, np.str_)))
+    return TurnTimes(*_columns(rows, (np.str_, float, float, np.str_)))
 
 
 def _labels(folders: Sequence[Path]) -> list[str]:

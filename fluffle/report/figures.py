@@ -15,7 +15,7 @@ from matplotlib.ticker import MaxNLocator
 
 from fluffle.report.clients import by_client, participation, response_times, timeline
 from fluffle.report.curves import progress
-from fluffle.report.data import Ints, Run
+from fluffle.report.data import Ints, RunData
 from fluffle.report.style import COLUMN, HEAT, INK, PLAIN, WIDTH, Empty, colour, legend_above, line
 
 #: The figure of lost turns shows at most this many reasons. The less frequent reasons are added up.
@@ -35,13 +35,13 @@ class Picture:
     name: str
     title: str
     caption: str
-    draw: Callable[[list[Run]], Figure]
+    draw: Callable[[list[RunData]], Figure]
     #: The runs to draw. "all": every run; the function ``draw`` combines the seeds itself.
     #: "together": all seeds of a series as one run. "first": the first seed of each series.
     of: str = "all"
 
 
-def staleness(runs: list[Run]) -> Figure:
+def staleness(runs: list[RunData]) -> Figure:
     """Plots, for each staleness, its share of the counted updates."""
     counted = [run.updates.staleness[run.updates.version > 0] for run in runs]
     if not any(map(len, counted)):
@@ -69,7 +69,7 @@ def staleness(runs: list[Run]) -> Figure:
     return figure
 
 
-def confusion(runs: list[Run]) -> Figure:
+def confusion(runs: list[RunData]) -> Figure:
     """Plots the classes that were predicted for each true class, with a panel for each run."""
     told = [(run.label, run.confusion) for run in runs if run.confusion is not None]
     if not any(np.isfinite(run.evaluations.decisive).any() for run in runs):
@@ -110,7 +110,7 @@ def _panel(axes: Axes, counts: Ints) -> None:
                 axes.text(column, row, text, ha="center", va="center", size=6.5, color=ink)
 
 
-def privacy(runs: list[Run]) -> Figure:
+def privacy(runs: list[RunData]) -> Figure:
     """Plots epsilon as a curve over the number of counted updates."""
     told = [(index, run) for index, run in enumerate(runs) if len(run.epsilon)]
     if not told:
@@ -130,7 +130,7 @@ def privacy(runs: list[Run]) -> Figure:
     return figure
 
 
-def losses(runs: list[Run]) -> Figure:
+def losses(runs: list[RunData]) -> Figure:
     """Plots turns without a counted result: dropouts, rejected messages, and failures by reason."""
     tables = [_lost(run) for run in runs]
     kinds = [kind for kind, _ in sum(tables, Counter()).most_common()]
@@ -162,7 +162,7 @@ def losses(runs: list[Run]) -> Figure:
     return figure
 
 
-def _lost(run: Run) -> Counter[str]:
+def _lost(run: RunData) -> Counter[str]:
     named = Counter({"dropouts": run.dropouts})
     if run.turns is not None:
         named["lost by a simulated device"] = int((run.turns.outcome == "lost").sum())

@@ -21,7 +21,7 @@ from markupsafe import Markup
 
 from fluffle.report.costs import target_of
 from fluffle.report.curves import ACCURACIES, AXES, X, band, curves_in, ends, metric_label
-from fluffle.report.data import Run
+from fluffle.report.data import RunData
 from fluffle.report.series import Series, series_of
 from fluffle.report.style import GRID, INK, LINES, MUTED, colour, line
 
@@ -34,7 +34,7 @@ _METRICS, _BY = 3, ("time", "updates", "bytes")
 _DASHES = dict(zip(LINES, ("solid", "dashed", "dashdot", "dotted"), strict=True))
 
 
-def write_interactive(runs: Sequence[Run], title: str, out: Path) -> Path | None:
+def write_interactive(runs: Sequence[RunData], title: str, out: Path) -> Path | None:
     """Write the interactive page. Returns the page's path; None if no metric was measured."""
     series, page = series_of(runs), out / INTERACTIVE
     metrics = curves_in(runs)[:_METRICS]
@@ -56,7 +56,7 @@ def write_interactive(runs: Sequence[Run], title: str, out: Path) -> Path | None
     return page
 
 
-def _plots(runs: Sequence[Run], series: Sequence[Series], metrics: Sequence[str]) -> Any:
+def _plots(runs: Sequence[RunData], series: Sequence[Series], metrics: Sequence[str]) -> Any:
     drawn: list[list[Any]] = [[] for _ in series]  # each series' curves in all plots
     rows: list[list[Any]] = []
     for by in _BY:
@@ -91,7 +91,7 @@ def _look(index: int) -> dict[str, Any]:
 
 
 def _plot(
-    runs: Sequence[Run],
+    runs: Sequence[RunData],
     series: Sequence[Series],
     name: str,
     x_of: X,

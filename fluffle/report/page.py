@@ -14,7 +14,7 @@ from markupsafe import Markup, escape
 from fluffle.outputs import may_fill, trying_to
 from fluffle.report import tables
 from fluffle.report.costs import target_of
-from fluffle.report.data import Run, read_runs
+from fluffle.report.data import RunData, read_runs
 from fluffle.report.figures import PICTURES, Picture
 from fluffle.report.interactive import INTERACTIVE, write_interactive
 from fluffle.report.series import Series, are_groups, renamed, series_of, together
@@ -64,7 +64,7 @@ def write_report(
     return page
 
 
-def _with(run: Run, target: float | None, price: float | None) -> Run:
+def _with(run: RunData, target: float | None, price: float | None) -> RunData:
     """Returns the run with a new target accuracy and a new price, if they are given."""
     tables: dict[str, object] = {}
     if target is not None:
@@ -80,7 +80,7 @@ def _with(run: Run, target: float | None, price: float | None) -> Run:
 Section = tuple[Picture, str, Markup, str]
 
 
-def _draw(runs: list[Run], out: Path) -> tuple[list[Section], list[str]]:
+def _draw(runs: list[RunData], out: Path) -> tuple[list[Section], list[str]]:
     """Draw and save the figures. Returns those for the page, and why others are missing."""
     sections, left_out = [], []
     series = series_of(runs)
@@ -126,13 +126,13 @@ def _caption(picture: Picture, series: list[Series]) -> str:
     return said
 
 
-def _title(runs: list[Run]) -> str:
+def _title(runs: list[RunData]) -> str:
     labels = [one.label for one in series_of(runs)]
     return ", ".join(labels) if len(labels) <= _COLUMNS else f"{len(runs)} runs"
 
 
 def _render(
-    runs: list[Run], sections: list[Section], left_out: list[str], *, interactive: bool
+    runs: list[RunData], sections: list[Section], left_out: list[str], *, interactive: bool
 ) -> str:
     environment = Environment(
         loader=PackageLoader("fluffle.report", "."),

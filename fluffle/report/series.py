@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fluffle.aggregator.ledger.same_run import MAY_CHANGE
-from fluffle.report.data import Run, Updates
+from fluffle.report.data import RunData, UpdateArrays
 from fluffle.report.names import check_names
 from fluffle.settings import differences, not_defaults, shown
 
@@ -31,10 +31,10 @@ class Series:
     """Runs of one experiment that differ only in their seed, which a report shows as one curve."""
 
     label: str
-    runs: tuple[Run, ...]
+    runs: tuple[RunData, ...]
 
     @property
-    def first(self) -> Run:
+    def first(self) -> RunData:
         """The run that represents the series in figures that show only one run."""
         return self.runs[0]
 
@@ -44,9 +44,9 @@ class Series:
         return tuple(run.experiment.experiment.seed for run in self.runs)
 
 
-def series_of(runs: Sequence[Run]) -> list[Series]:
+def series_of(runs: Sequence[RunData]) -> list[Series]:
     """Divides these runs into series. Runs that differ only in their seed are one series."""
-    groups: dict[str, list[Run]] = {}
+    groups: dict[str, list[RunData]] = {}
     for run in runs:
         groups.setdefault(_but_seed(run), []).append(run)
     seeds = [{run.experiment.experiment.seed for run in group} for group in groups.values()]
@@ -56,7 +56,7 @@ def series_of(runs: Sequence[Run]) -> list[Series]:
     return _with_labels([*groups.values()], _labels([group[0] for group in groups.values()]))
 
 
-def renamed(runs: Sequence[Run], names: Sequence[str]) -> list[Run]:
+def renamed(runs: Sequence[RunData], names: Sequence[str]) -> list[RunData]:
     """Returns the runs with these names, one name for each series.
 
     Raises: UserError if names and series differ in number.
@@ -67,7 +67,7 @@ def renamed(runs: Sequence[Run], names: Sequence[str]) -> list[Run]:
     return [replace(run, name=named[id(run)]) for run in runs]
 
 
-def _with_labels(groups: Sequence[Sequence[Run]], labels: Sequence[str]) -> list[Series]:
+def _with_labels(groups: Sequence[Sequence[RunData]], labels: Sequence[str]) -> list[Series]:
     """Returns the groups as series, each with the name that the user gave, or else its label."""
     names = Counter(group[0].name for group in groups)
     return [
@@ -86,13 +86,13 @@ def are_groups(series: Sequence[Series]) -> bool:
     return any(len(one.runs) > 1 for one in series)
 
 
-def together(series: Series) -> Run:
+def together(series: Series) -> RunData:
     """Returns one run with the updates and losses of all seeds, for figures that count updates."""
     if len(series.runs) == 1:
         return replace(series.first, label=series.label)
     parts = [run.updates for run in series.runs]
-    fields = Updates.__dataclass_fields__
-    updates = Updates(**{n: np.concatenate([getattr(p, n) for p in parts]) for n in fields})
+    fields = UpdateArrays.__dataclass_fields__
+    updates = UpdateArrays(**{n: np.concatenate([getattr(p, n) for p in parts]) for n in fields})
 
     return replace(
         series.first,
@@ -104,7 +104,7 @@ def together(series: Series) -> Run:
     )
 
 
-def differing(runs: Sequence[Run]) -> dict[str, list[str]]:
+def differing(runs: Sequence[RunData]) -> dict[str, list[str]]:
     """Returns the settings in which these runs differ, as text. Settings that follow from others
     are left out, and so are default values of keys that only one strategy has.
     """
@@ -117,7 +117,7 @@ def differing(runs: Sequence[Run]) -> dict[str, list[str]]:
     }
 
 
-def _but_seed(run: Run) -> str:
+def _but_seed(run: RunData) -> str:
     document = run.experiment.model_dump(mode="json")
     for key in ("seed", "name"):
         del document["experiment"][key]
@@ -126,7 +126,7 @@ def _but_seed(run: Run) -> str:
     return json.dumps([document, run.virtual], sort_keys=True)
 
 
-def _labels(firsts: Sequence[Run]) -> list[str]:
+def _labels(firsts: Sequence[RunData]) -> list[str]:
     """Returns short labels for experiments: the settings that differ and are not defaults."""
     found = {name: v for name, v in differing(firsts).items() if name not in _UNNAMED}
     order = {name: place for place, name in enumerate(_BARE)}

@@ -16,7 +16,7 @@ from matplotlib.textpath import TextPath
 from matplotlib.ticker import FuncFormatter
 
 
-class Picture(Figure):
+class NotebookFigure(Figure):
     """A figure that any notebook can show, without pyplot's global state."""
 
     def savefig(self, fname: Any, **how: Any) -> None:

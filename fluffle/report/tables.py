@@ -15,7 +15,7 @@ from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.report.comparison import last_measured, main_metric, paired
 from fluffle.report.costs import Spent, common_currency, reached, spent, target_of
 from fluffle.report.curves import ACCURACIES, metric_label
-from fluffle.report.data import Run
+from fluffle.report.data import RunData
 from fluffle.report.series import Series, are_groups, differing, series_of
 from fluffle.report.style import digits
 from fluffle.schemas.durations import seconds_unit
@@ -24,12 +24,12 @@ from fluffle.schemas.sizes import bytes_unit
 
 #: A name, then a cell for each series: its text, and its ratio to the first series.
 Row = tuple[str, list[tuple[str, str]]]
-Value = Callable[[Run], float | None]
+Value = Callable[[RunData], float | None]
 #: Formats a mean and a standard deviation, which is None for a single value.
 Form = Callable[[float, float | None], str]
 
 
-def facts(runs: list[Run]) -> dict[str, list[str]]:
+def facts(runs: list[RunData]) -> dict[str, list[str]]:
     """Returns the runs' settings and results as rows: a name, then a cell for each series."""
     series = series_of(runs)
     rows: dict[str, Callable[[Series], str]] = {
@@ -63,7 +63,7 @@ def facts(runs: list[Run]) -> dict[str, list[str]]:
     return {name: cells for name, cells in table.items() if set(cells) != {"–"}}
 
 
-def settings(runs: list[Run]) -> dict[str, list[str]]:
+def settings(runs: list[RunData]) -> dict[str, list[str]]:
     """Returns the settings that differ between the series, and their seeds; nothing for one run."""
     if len(runs) < 2:
         return {}
@@ -73,7 +73,7 @@ def settings(runs: list[Run]) -> dict[str, list[str]]:
     return rows | {"seed": [_seeds(one) for one in series]}
 
 
-def to_target(runs: list[Run]) -> list[Row]:
+def to_target(runs: list[RunData]) -> list[Row]:
     """Returns rows with the costs of each series until the target. No target: no rows."""
     target = target_of(runs)
     if target is None:
@@ -117,7 +117,7 @@ def to_target(runs: list[Run]) -> list[Row]:
     return rows
 
 
-def comparison(runs: list[Run]) -> tuple[str, list[tuple[str, str, str, str]]]:
+def comparison(runs: list[RunData]) -> tuple[str, list[tuple[str, str, str, str]]]:
     """Compare each series with the first one, over the seeds that both have.
 
     Returns the metric, and one row for each later series: its label, its difference from the first
@@ -147,7 +147,7 @@ def comparison(runs: list[Run]) -> tuple[str, list[tuple[str, str, str, str]]]:
 # ---- cells
 
 
-def _same(text: Callable[[Run], str]) -> Callable[[Series], str]:
+def _same(text: Callable[[RunData], str]) -> Callable[[Series], str]:
     return lambda series: text(series.first)
 
 
@@ -167,7 +167,7 @@ def _spread(values: Sequence[float], form: Form) -> str:
     return form(float(np.mean(values)), spread)
 
 
-def _others(runs: list[Run]) -> dict[str, Callable[[Series], str]]:
+def _others(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
     """Returns the last values of the other metrics, and the loss if a run has no accuracy."""
     names = sorted({name for run in runs for name in run.evaluations.others})
     if not all(run.evaluations.count("accuracy") for run in runs):
@@ -208,7 +208,7 @@ def _seeds(series: Series) -> str:
     return ", ".join(map(str, seeds)) if len(seeds) <= 6 else f"{len(seeds)} seeds"
 
 
-def _strategy(run: Run) -> str:
+def _strategy(run: RunData) -> str:
     experiment = run.experiment
     who = (
         f"cohorts of {experiment.concurrency:,}"
@@ -222,14 +222,14 @@ def _strategy(run: Run) -> str:
     return f"{name}, K = {experiment.quorum:,}, {who}"
 
 
-def _privacy(run: Run) -> str:
+def _privacy(run: RunData) -> str:
     found = run.privacy
     if found is None or not len(run.epsilon):
         return "–"
     return f"epsilon {digits(run.epsilon[-1])}, delta {found['delta']:g} ({found['adjacency']})"
 
 
-def _caveats(run: Run) -> str:
+def _caveats(run: RunData) -> str:
     """Returns the reasons why the privacy guarantee may not hold."""
     return "; ".join(run.privacy["caveats"]) if run.privacy and run.privacy["caveats"] else "–"
 
@@ -243,19 +243,19 @@ def _never(series: Series) -> str:
 # ---- values
 
 
-def _at_target(run: Run, target: float) -> Spent | None:
+def _at_target(run: RunData, target: float) -> Spent | None:
     version = reached(run, target)
     return None if version is None else spent(run, version)
 
 
-def _best_of(runs: list[Run]) -> str:
+def _best_of(runs: list[RunData]) -> str:
     """Returns the name of the value that ``_best`` returns."""
     on_validation = [f"{VALIDATION}accuracy" in run.evaluations.metrics for run in runs]
     part = "test" if not any(on_validation) else "validation" if all(on_validation) else "measured"
     return f"best {part} accuracy"
 
 
-def _best(run: Run) -> float | None:
+def _best(run: RunData) -> float | None:
     """Returns the best accuracy, by the metric that also selects ``best.keras``."""
     measured = run.evaluations.decisive[np.isfinite(run.evaluations.decisive)]
     return float(measured.max()) if len(measured) else None

@@ -19,19 +19,23 @@ from fluffle.schemas.transforms.custom import Custom
 from fluffle.schemas.transforms.sparse import Sparsify
 
 if TYPE_CHECKING:
-    from fluffle.schemas.steps import Step
+    from fluffle.schemas.steps import UpdateStep
 
 __all__ = ["Draws", "apply", "check", "restore", "sent_spec"]
 
 
-def check(steps: Sequence[Step], code: Path | None = None) -> None:
+def check(steps: Sequence[UpdateStep], code: Path | None = None) -> None:
     """Raises: UserError if an ``[[update]]`` step of the user cannot be loaded on this machine."""
     for step in steps:
         _transform(step, code)
 
 
 def apply(
-    steps: Sequence[Step], tensors: Tensors, draws: Draws, memory: Tensors, code: Path | None = None
+    steps: Sequence[UpdateStep],
+    tensors: Tensors,
+    draws: Draws,
+    memory: Tensors,
+    code: Path | None = None,
 ) -> tuple[Tensors, Tensors]:
     """Apply the ``[[update]]`` steps to a delta. Returns the tensors to send, and the tensors
     that the client keeps for its next update.
@@ -48,7 +52,7 @@ def apply(
 
 
 def restore(
-    steps: Sequence[Step], tensors: Tensors, model: Spec, code: Path | None = None
+    steps: Sequence[UpdateStep], tensors: Tensors, model: Spec, code: Path | None = None
 ) -> Tensors:
     """Reverse the ``[[update]]`` steps. Returns a delta with the model's names and shapes.
     Raises: ValueError if the received tensors do not fit.
@@ -62,12 +66,12 @@ def restore(
     return tensors
 
 
-def sent_spec(steps: Sequence[Step], model: Spec, code: Path | None = None) -> Spec:
+def sent_spec(steps: Sequence[UpdateStep], model: Spec, code: Path | None = None) -> Spec:
     """Returns the spec of a delta after the ``[[update]]`` steps. ``model``: the spec before."""
     for step in steps:
         model = _transform(step, code).spec(model)
     return model
 
 
-def _transform(step: Step, code: Path | None) -> Transform:
+def _transform(step: UpdateStep, code: Path | None) -> Transform:
     return step.load(code) if isinstance(step, Custom) else step

@@ -16,7 +16,7 @@ from pydantic import Field
 
 from fluffle.plugins.registry import UPDATE_STEP, guarded
 from fluffle.schemas.errors import UserError, contained
-from fluffle.schemas.table import Parameters
+from fluffle.schemas.table import KeywordArguments
 from fluffle.schemas.tensors import Spec, Tensors, spec
 from fluffle.schemas.transforms.base import Draws, OwnStep, Transform
 
@@ -27,7 +27,7 @@ class Custom(OwnStep):
     #: FILE.py:Class, or the step's name in its package.
     kind: Annotated[str, Field(max_length=256)]
     #: Keyword arguments of the class.
-    parameters: Parameters | None = None
+    parameters: KeywordArguments | None = None
 
     def load(self, code: Path | None) -> CustomTransform:
         """Returns the transform that this step names. Raises: UserError."""

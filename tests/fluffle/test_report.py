@@ -25,7 +25,7 @@ from fluffle.commands.app import app
 from fluffle.report import clients, figures, tables
 from fluffle.report.costs import reached, spent, target_of, worker_hours
 from fluffle.report.curves import progress
-from fluffle.report.data import Run, _labels, read_runs
+from fluffle.report.data import RunData, _labels, read_runs
 from fluffle.report.interactive import INTERACTIVE
 from fluffle.report.page import write_report
 from fluffle.report.style import RC, Empty, digits
@@ -48,12 +48,12 @@ def fluffle(*arguments: object) -> Result:
 
 
 @pytest.fixture
-def real(tmp_path: Path) -> Run:
+def real(tmp_path: Path) -> RunData:
     return read_runs([write_run(tmp_path / "real")])[0]
 
 
 @pytest.fixture
-def virtual(tmp_path: Path) -> Run:
+def virtual(tmp_path: Path) -> RunData:
     folder = write_run(tmp_path / "virtual", clock="virtual", **PRICED, **TARGET)
     return read_runs([folder])[0]
 
@@ -61,7 +61,7 @@ def virtual(tmp_path: Path) -> Run:
 # ---- what is read
 
 
-def test_a_run_is_read_as_it_was_recorded(real: Run) -> None:
+def test_a_run_is_read_as_it_was_recorded(real: RunData) -> None:
     # What had been spent at each version: updates so far, and 1,100 bytes for each
     assert real.versions.made_s.tolist() == [1, 10, 20]
     assert real.versions.updates.tolist() == [0, 2, 5]
@@ -89,7 +89,7 @@ def test_a_private_run_has_a_report_where_nobody_can_count_its_epsilon(
     assert "pip install 'fluffle[privacy]'" in caplog.text
 
 
-def test_turns_are_joined_from_their_events(virtual: Run) -> None:
+def test_turns_are_joined_from_their_events(virtual: RunData) -> None:
     assert virtual.turns is not None
     assert virtual.turns.client.tolist() == list("0102034")
     assert virtual.turns.start_s.tolist() == [0, 1, 2, 3, 4, 5, 6]
@@ -135,13 +135,15 @@ def test_a_run_under_the_virtual_clock_is_read_whole(tmp_path: Path) -> None:
 # ---- what it cost
 
 
-def test_under_the_real_clock_a_worker_counts_from_its_first_turn_to_its_last(real: Run) -> None:
+def test_under_the_real_clock_a_worker_counts_from_its_first_turn_to_its_last(
+    real: RunData,
+) -> None:
     # w1 is there from 10 - 4 = 6 s to 20 s, w2 from 10 - 8 = 2 s to 10 s
     at = np.array([0.0, 4.0, 8.0, 10.0, 20.0, 99.0])
     assert (worker_hours(real, at) * 3600).tolist() == pytest.approx([0, 2, 8, 12, 22, 22])
 
 
-def test_under_the_virtual_clock_each_client_in_flight_has_a_worker(virtual: Run) -> None:
+def test_under_the_virtual_clock_each_client_in_flight_has_a_worker(virtual: RunData) -> None:
     # Five clients, all in flight; an hour costs 3,600
     there = spent(virtual, 1)
     assert there.worker_hours * 3600 == pytest.approx(50)
@@ -149,7 +151,7 @@ def test_under_the_virtual_clock_each_client_in_flight_has_a_worker(virtual: Run
 
 
 def test_the_target_is_reached_when_its_version_was_made_not_when_it_was_measured(
-    virtual: Run,
+    virtual: RunData,
 ) -> None:
     assert reached(virtual, 0.5) == 1
     assert reached(virtual, 0.76) is None
@@ -157,7 +159,9 @@ def test_the_target_is_reached_when_its_version_was_made_not_when_it_was_measure
     assert target_of([virtual]) == 0.5
 
 
-def test_the_table_to_the_target_compares_with_the_first_run(tmp_path: Path, virtual: Run) -> None:
+def test_the_table_to_the_target_compares_with_the_first_run(
+    tmp_path: Path, virtual: RunData
+) -> None:
     # Given a run that reaches the target a version later than the first, and one that never does
     later = {1: {"accuracy": 0.49}, 2: {"accuracy": 0.51}}
     never = {1: {"accuracy": 0.1}}
@@ -174,7 +178,7 @@ def test_the_table_to_the_target_compares_with_the_first_run(tmp_path: Path, vir
     assert rows["time"][2] == ("not reached, best 10.0 %", "")
 
 
-def test_virtual_seconds_are_not_compared_with_real_ones(real: Run, virtual: Run) -> None:
+def test_virtual_seconds_are_not_compared_with_real_ones(real: RunData, virtual: RunData) -> None:
     rows = dict(tables.to_target([virtual, real]))
     assert rows["time"][1] == ("10.0 s", "")
     assert rows["updates"][1] == ("2", "1.0 ×")
@@ -189,7 +193,7 @@ def test_numbers_have_three_digits() -> None:
 # ---- what is drawn
 
 
-def test_progress_is_drawn_by_time_updates_bytes_and_cost(virtual: Run) -> None:
+def test_progress_is_drawn_by_time_updates_bytes_and_cost(virtual: RunData) -> None:
     expected = {
         "time": [1, 10, 20],
         "updates": [0, 2, 5],
@@ -205,7 +209,7 @@ def test_progress_is_drawn_by_time_updates_bytes_and_cost(virtual: Run) -> None:
     assert progress([virtual], "time").axes[-1].get_xlabel() == "virtual time (s)"
 
 
-def test_without_a_common_price_cost_is_worker_hours(real: Run, virtual: Run) -> None:
+def test_without_a_common_price_cost_is_worker_hours(real: RunData, virtual: RunData) -> None:
     axes = progress([real, virtual], "cost").axes[-1]
     assert axes.get_xlabel() == "worker-hours"
     assert axes.lines[1].get_xdata()[-1] == pytest.approx(100 / 3600)
@@ -247,7 +251,7 @@ def test_what_was_measured_once_is_a_point_or_in_the_table_and_no_empty_panel(
     assert axes.get_ylim()[1] <= 101
 
 
-def test_a_legend_has_all_words_within_the_figure(real: Run, virtual: Run) -> None:
+def test_a_legend_has_all_words_within_the_figure(real: RunData, virtual: RunData) -> None:
     # Given long names that differ in their last word
     runs = [replace(run, name=f"{'quite ' * 12}long {run.label}") for run in (real, virtual)]
     with mpl.rc_context(RC):
@@ -277,14 +281,14 @@ def test_a_regression_is_shown_by_its_own_metrics(tmp_path: Path) -> None:
     assert not [name for name in table if "accuracy" in name]
 
 
-def test_staleness_is_a_share_of_the_counted_updates(real: Run) -> None:
+def test_staleness_is_a_share_of_the_counted_updates(real: RunData) -> None:
     axes = figures.staleness([real]).axes[0]
     shares = axes.patches[0].get_data()
     assert shares.values.tolist() == pytest.approx([60, 40])
     assert shares.edges.tolist() == [-0.5, 0.5, 1.5]
 
 
-def test_response_times_are_means_by_client_and_version_from_fast_to_slow(real: Run) -> None:
+def test_response_times_are_means_by_client_and_version_from_fast_to_slow(real: RunData) -> None:
     axes = clients.response_times([real]).axes[0]
     # Client 0 takes (4 + 2) / 2 on version 0 and 6 on version 1; client 1 takes 8, client 2 takes 9
     cells = axes.images[0].get_array()
@@ -292,7 +296,7 @@ def test_response_times_are_means_by_client_and_version_from_fast_to_slow(real: 
     assert [label.get_text() for label in axes.get_yticklabels()] == ["0", "1", "2"]
 
 
-def test_participation_shows_who_counts_more_often(real: Run) -> None:
+def test_participation_shows_who_counts_more_often(real: RunData) -> None:
     # Given three updates of the fastest client, and one each of the others: 5/3 on average
     figure = clients.participation([real])
     (axes,) = figure.axes
@@ -302,7 +306,7 @@ def test_participation_shows_who_counts_more_often(real: Run) -> None:
     assert label.get_text() == "real: 3 of 5 clients have a counted update"
 
 
-def test_the_timeline_has_a_bar_for_each_turn(virtual: Run) -> None:
+def test_the_timeline_has_a_bar_for_each_turn(virtual: RunData) -> None:
     axes = clients.timeline([virtual]).axes[0]
     lanes = [label.get_text() for label in axes.get_yticklabels()]
     bars = {
@@ -314,7 +318,7 @@ def test_the_timeline_has_a_bar_for_each_turn(virtual: Run) -> None:
     assert lanes[-1] == "4"  # the slowest
 
 
-def test_losses_are_counted_by_reason(virtual: Run) -> None:
+def test_losses_are_counted_by_reason(virtual: RunData) -> None:
     axes = figures.losses([virtual]).axes[0]
     kinds = [label.get_text() for label in axes.get_yticklabels()]
     counts = [int(text.get_text()) for text in axes.texts]
@@ -324,7 +328,7 @@ def test_losses_are_counted_by_reason(virtual: Run) -> None:
     }
 
 
-def test_turns_that_took_no_time_are_not_drawn(virtual: Run) -> None:
+def test_turns_that_took_no_time_are_not_drawn(virtual: RunData) -> None:
     assert virtual.turns is not None
     nothing = np.zeros(len(virtual.turns.end_s))
     instant = replace(virtual, turns=replace(virtual.turns, start_s=nothing, end_s=nothing))
@@ -335,13 +339,13 @@ def test_turns_that_took_no_time_are_not_drawn(virtual: Run) -> None:
     assert len(clients.timeline([instant, virtual]).axes) == 1
 
 
-def test_a_notebook_shows_a_plot_by_itself(real: Run) -> None:
+def test_a_notebook_shows_a_plot_by_itself(real: RunData) -> None:
     formatters = pytest.importorskip("IPython.core.formatters")
     shown, _ = formatters.DisplayFormatter().format(plot([real.folder], None, "time"))
     assert shown["image/png"].startswith(b"\x89PNG")
 
 
-def test_what_cannot_be_drawn_says_why(tmp_path: Path, real: Run) -> None:
+def test_what_cannot_be_drawn_says_why(tmp_path: Path, real: RunData) -> None:
     with pytest.raises(Empty, match="writes only under the virtual clock"):
         clients.timeline([real])
     quiet = read_runs([write_run(tmp_path / "quiet", metrics={}, losses=False)])
@@ -482,7 +486,7 @@ def test_a_report_that_was_interrupted_is_written_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given a report that somebody interrupted when its first figure was drawn
-    def interrupted(runs: list[Run], out: Path) -> None:
+    def interrupted(runs: list[RunData], out: Path) -> None:
         (out / "staleness.svg").write_text("<svg/>")
         raise KeyboardInterrupt
 

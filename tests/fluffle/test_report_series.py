@@ -12,7 +12,7 @@ from scipy import stats
 
 from fluffle.report import tables
 from fluffle.report.curves import AXES, band, progress
-from fluffle.report.data import Run, read_runs
+from fluffle.report.data import RunData, read_runs
 from fluffle.report.page import write_report
 from fluffle.report.series import series_of, together
 from fluffle.report.style import LINES, SERIES, line
@@ -40,11 +40,11 @@ def write(
 
 
 @pytest.fixture
-def runs(tmp_path: Path) -> list[Run]:
+def runs(tmp_path: Path) -> list[RunData]:
     return read_runs([write(tmp_path, *key, curve) for key, curve in CURVES.items()])
 
 
-def test_seeds_are_put_together_and_named_by_what_differs(runs: list[Run]) -> None:
+def test_seeds_are_put_together_and_named_by_what_differs(runs: list[RunData]) -> None:
     plain, prox = series_of(runs)
     assert (plain.seeds, prox.seeds) == ((1, 2, 3), (1, 2, 3))
     assert (plain.label, prox.label) == ("plain", "proximal_mu 0.1")
@@ -54,14 +54,14 @@ def test_seeds_are_put_together_and_named_by_what_differs(runs: list[Run]) -> No
 
 
 def test_one_seed_of_each_and_one_run_twice_stay_what_they_are(
-    runs: list[Run], tmp_path: Path
+    runs: list[RunData], tmp_path: Path
 ) -> None:
     assert [one.label for one in series_of([runs[0], runs[3]])] == ["plain-1", "prox-1"]
     twice = read_runs([write(tmp_path / name, "plain", 1, (0.1, 0.2)) for name in ("a", "b")])
     assert len(series_of(twice)) == 2
 
 
-def test_the_line_is_the_mean_and_the_band_a_standard_deviation(runs: list[Run]) -> None:
+def test_the_line_is_the_mean_and_the_band_a_standard_deviation(runs: list[RunData]) -> None:
     x, mean, spread = band(series_of(runs)[0], AXES["updates"](runs)[0], "accuracy")
     assert x.tolist() == [2, 5]
     assert mean.tolist() == pytest.approx([0.5, 0.75])
@@ -73,7 +73,7 @@ def test_the_line_is_the_mean_and_the_band_a_standard_deviation(runs: list[Run])
     assert (low, high) == pytest.approx((40, 80))
 
 
-def test_tables_have_a_column_for_each_series(runs: list[Run]) -> None:
+def test_tables_have_a_column_for_each_series(runs: list[RunData]) -> None:
     facts = tables.facts(runs)
     assert facts["test accuracy at the end"] == ["75.0 ± 5.0 %", "82.0 ± 7.5 %"]
     assert facts["strategy"][1].startswith("fedbuff with FedProx, mu = 0.1, K = 3")
@@ -83,7 +83,7 @@ def test_tables_have_a_column_for_each_series(runs: list[Run]) -> None:
     }
 
 
-def test_who_never_reaches_the_target_is_counted_and_said(runs: list[Run]) -> None:
+def test_who_never_reaches_the_target_is_counted_and_said(runs: list[RunData]) -> None:
     rows = dict(tables.to_target(runs))
     # Two of three plain runs reach 75 %, at the second version; of the others one at the first
     assert rows["updates"] == [("5 (reached by 2 of 3 runs)", ""), ("4 ± 1.7", "0.80 ×")]
@@ -91,7 +91,7 @@ def test_who_never_reaches_the_target_is_counted_and_said(runs: list[Run]) -> No
     assert none["updates"][0] == ("not reached, best 70.0 %", "")
 
 
-def test_series_are_compared_seed_by_seed(runs: list[Run]) -> None:
+def test_series_are_compared_seed_by_seed(runs: list[RunData]) -> None:
     metric, ((label, difference, p, seeds),) = tables.comparison(runs)
     assert (metric, label, seeds) == ("accuracy", "proximal_mu 0.1", "3")
     # As SciPy's own paired test has it

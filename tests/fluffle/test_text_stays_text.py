@@ -9,7 +9,7 @@ import pytest
 from matplotlib.lines import Line2D
 
 from fluffle.api import results
-from fluffle.report.style import Picture, legend_above, save
+from fluffle.report.style import NotebookFigure, legend_above, save
 
 
 @pytest.mark.parametrize("name", ["=1+1", "@SUM(A1)", "+1", "-x"])
@@ -21,7 +21,7 @@ def test_no_cell_of_a_table_is_a_formula(tmp_path: Path, name: str) -> None:
 
 
 def test_a_legend_has_names_as_they_are(tmp_path: Path) -> None:
-    figure = Picture()
+    figure = NotebookFigure()
     figure.subplots()
     names = ["_hidden", "__twice", "plain"]
     legend_above(figure, names, [Line2D([], []) for _ in names])

@@ -10,7 +10,7 @@ from pydantic import TypeAdapter
 
 from fluffle.aggregator.coordinator.admission import restored
 from fluffle.schemas import ClientUpdate, Run, Tensors, transforms
-from fluffle.schemas.steps import Step
+from fluffle.schemas.steps import UpdateStep
 from fluffle.schemas.tensors import Spec, spec
 
 MODEL: Spec = {
@@ -49,7 +49,7 @@ def tensors_of(wanted: Spec, draw: random.Random) -> Tensors:
 @pytest.mark.parametrize("name", PLANS)
 def test_any_numbers_are_restored_to_finite_ones_or_refused(name: str) -> None:
     # Given a plan, and updates of just the tensors that it makes, filled with anything
-    steps = [TypeAdapter(Step).validate_python(step) for step in PLANS[name]]
+    steps = [TypeAdapter(UpdateStep).validate_python(step) for step in PLANS[name]]
     wanted, draw, outcomes = transforms.sent_spec(steps, MODEL), random.Random(0), set()
     for _ in range(1000):
         update = ClientUpdate(

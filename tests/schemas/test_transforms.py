@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
 
 from fluffle.schemas import Experiment, Tensors, UserError, transforms
-from fluffle.schemas.steps import Step, Steps
+from fluffle.schemas.steps import Steps, UpdateStep
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.transforms import Draws
 
-STEPS: TypeAdapter[tuple[Step, ...]] = TypeAdapter(Steps)
+STEPS: TypeAdapter[tuple[UpdateStep, ...]] = TypeAdapter(Steps)
 
 EVERY: dict[str, list[dict[str, Any]]] = {
     "clip": [{"kind": "clip", "norm": 1.0}],
@@ -35,7 +35,7 @@ EVERY: dict[str, list[dict[str, Any]]] = {
 }
 
 
-def steps(*tables: dict[str, Any]) -> tuple[Step, ...]:
+def steps(*tables: dict[str, Any]) -> tuple[UpdateStep, ...]:
     return STEPS.validate_python(list(tables))
 
 
@@ -57,7 +57,7 @@ def flat(tensors: Tensors) -> np.ndarray[Any, np.dtype[np.float64]]:
     return np.concatenate(trainable).astype(np.float64)
 
 
-def there_and_back(chain: tuple[Step, ...], tensors: Tensors, seed: int = 0) -> Tensors:
+def there_and_back(chain: tuple[UpdateStep, ...], tensors: Tensors, seed: int = 0) -> Tensors:
     sent, _ = transforms.apply(chain, tensors, draws(seed), {})
     assert spec(sent) == transforms.sent_spec(chain, spec(tensors))
     return transforms.restore(chain, sent, spec(tensors))

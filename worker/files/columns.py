@@ -1,5 +1,5 @@
 """Decides what the cells of a table's columns are: ``Column.target`` finds out whether a target has
-numbers or classes, and ``Table.features`` finds the columns to learn from.
+numbers or classes, and ``FileTable.features`` finds the columns to learn from.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _DATE = (
 )
 
 
-class Table:
+class FileTable:
     """The examples in a table file, by column."""
 
     def __init__(self, source: str, sheet: Sheet, wanted: Wanted) -> None:
@@ -143,7 +143,7 @@ class Table:
 class Column:
     """One column of the examples. An error about a cell names its line and column."""
 
-    def __init__(self, table: Table, place: int) -> None:
+    def __init__(self, table: FileTable, place: int) -> None:
         self._table = table
         self._sheet = table.sheet
         self._place = place

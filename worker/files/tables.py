@@ -30,7 +30,7 @@ from fluffle.worker.tasks.client_data import ClientData
 from fluffle.worker.tasks.declared import PART, check_declared, numbered
 
 if TYPE_CHECKING:
-    from fluffle.worker.files.columns import Table
+    from fluffle.worker.files.columns import FileTable
 
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 #: The endings of tables. If a client has two files, the one whose ending comes first is read.
@@ -173,7 +173,7 @@ def _read(
     features = wanted.features
     check_declared("columns", 'features=["age", "stay"]', features, path)
     try:
-        from fluffle.worker.files.columns import Table, check_spelling
+        from fluffle.worker.files.columns import FileTable, check_spelling
     except ModuleNotFoundError:
         raise UserError("reading tables needs pyarrow: pip install 'fluffle[data]'") from None
     parts: list[_Part] = []
@@ -182,7 +182,7 @@ def _read(
     left_out: Counter[str] = Counter()
     columns_left: Counter[str] = Counter()
     for file in files:
-        table = Table(str(file), _opened(file, read), wanted)
+        table = FileTable(str(file), _opened(file, read), wanted)
         found, others = table.features()
         if features is None:  # all further files must have the first file's columns
             features = found
@@ -286,7 +286,7 @@ def _understood(
         yield f"almost every row has its own class of {wanted.target}. Check the target"
 
 
-def _part(table: Table, wanted: Wanted, features: Sequence[str], file: Path) -> _Part:
+def _part(table: FileTable, wanted: Wanted, features: Sequence[str], file: Path) -> _Part:
     if not features:
         raise UserError(f"{file} has no column from which a model can learn {some(wanted.targets)}")
     units: dict[str, str] = {}

@@ -57,8 +57,8 @@ from typing import Annotated
 from pydantic import Field, PositiveInt, ValidationError, field_validator, model_validator
 
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.secure import Key
-from fluffle.schemas.steps import Clip, Custom, Noise, Sparsify, Step
+from fluffle.schemas.secure import PublicKey
+from fluffle.schemas.steps import Clip, Custom, Noise, Sparsify, UpdateStep
 from fluffle.schemas.table import Positive, Table
 
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-([01]\d|2[0-3]):([0-5]\d)")
@@ -106,7 +106,7 @@ class Leaving(Table):
 class Helper(Table):
     """The helper of secure aggregation that the site trusts."""
 
-    key: Key
+    key: PublicKey
 
 
 class Hours(Table):
@@ -263,7 +263,7 @@ class OpenPolicy(SitePolicy):
         return ""
 
 
-def _on_all_values(plan: Plan) -> Iterator[Step]:
+def _on_all_values(plan: Plan) -> Iterator[UpdateStep]:
     """Returns the steps before top_k and random_k. Later steps change only the chosen values, and
     the choice itself reveals something about the other values.
     """

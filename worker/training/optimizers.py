@@ -20,15 +20,15 @@ def make(table: TrainingTable, variables: Sequence[Any]) -> _Fused | OfKeras:
     """Returns the optimizer that the table ``[training]`` describes, for these Keras variables.
     Raises: UserError.
     """
-    fused = {"sgd": Sgd, "adam": Adam}.get(table.optimizer.lower())
+    fused = {"sgd": FusedSgd, "adam": FusedAdam}.get(table.optimizer.lower())
     if fused is None or table.optimizer_parameters is not None:
         return OfKeras(of_keras(table), variables)
     return fused(table, variables)
 
 
 class _Fused:
-    """The base class of ``Sgd`` and ``Adam``. Creates the optimizer's state, and applies the
-    constraints of Keras variables.
+    """The base class of ``FusedSgd`` and ``FusedAdam``. Creates the optimizer's state, and applies
+    the constraints of Keras variables.
     """
 
     #: As in ``OfKeras``.
@@ -63,7 +63,7 @@ class _Fused:
         raise NotImplementedError
 
 
-class Sgd(_Fused):
+class FusedSgd(_Fused):
     """Computes the same steps as keras.optimizers.SGD, but faster."""
 
     def __init__(self, table: TrainingTable, variables: Sequence[Any]) -> None:
@@ -87,7 +87,7 @@ class Sgd(_Fused):
         )
 
 
-class Adam(_Fused):
+class FusedAdam(_Fused):
     """Computes the same steps as keras.optimizers.Adam with its defaults, but faster (Kingma and
     Ba 2014, arXiv 1412.6980).
     """

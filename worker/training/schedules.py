@@ -12,7 +12,7 @@ import numpy as np
 import tensorflow as tf
 
 from fluffle.schemas import Tensors
-from fluffle.schemas.schedules import Cosine, Schedule, Step
+from fluffle.schemas.schedules import Cosine, Schedule, StepDecay
 from fluffle.schemas.tensors import group, named
 from fluffle.schemas.training import TrainingTable
 from fluffle.worker.training import optimizers
@@ -115,6 +115,6 @@ def factor(schedule: Schedule, t: Any) -> Any:
         case Cosine(over=over, floor=floor):
             cosine = tf.cos(math.pi * tf.minimum(1.0, after / over))
             value = floor + (1 - floor) * (1 + cosine) / 2
-        case Step(every=every, factor=each):
+        case StepDecay(every=every, factor=each):
             value = tf.pow(each, tf.floor(after / every))
     return tf.where(after < 0, (t + 1) / max(1, schedule.warmup), value)
