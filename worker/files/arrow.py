@@ -9,18 +9,20 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
+from fluffle.worker.aliases import ArrowColumn
 
-def is_text(column: Any) -> bool:
+
+def is_text(column: ArrowColumn) -> bool:
     """Returns whether a column contains text."""
     return bool(pa.types.is_string(column.type) or pa.types.is_large_string(column.type))
 
 
-def matching(column: Any, pattern: str) -> NDArray[np.bool_]:
+def matching(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
     """Returns, for each cell of a text column, whether it matches this regular expression."""
     return np.asarray(compute.match_substring_regex(column.fill_null(""), pattern))
 
 
-def has_codes(column: Any) -> bool:
+def has_codes(column: ArrowColumn) -> bool:
     """Returns whether any cell is a whole number that begins with a zero."""
     with_zero = column.filter(compute.match_substring(column, "0"))
     return bool(matching(with_zero, r"^\s*0[0-9]+\s*$").any())
@@ -32,12 +34,12 @@ def single(array: NDArray[Any]) -> NDArray[np.float32]:
         return array.astype(np.float32)
 
 
-def cells_of(column: Any, rows: NDArray[np.int64]) -> Any:
+def cells_of(column: ArrowColumn, rows: NDArray[np.int64]) -> ArrowColumn:
     """Returns the cells in these rows. If all rows are used, the column is not copied."""
     return column if len(rows) == len(column) else column.take(rows)
 
 
-def bare(column: Any, text: str) -> NDArray[np.bool_]:
+def bare(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
     """Returns, for each cell of a column, whether the cell has exactly this text. In a column of
     numbers, an empty cell has the text "".
     """
@@ -52,7 +54,7 @@ def bare(column: Any, text: str) -> NDArray[np.bool_]:
     return np.asarray(compute.or_(compute.equal(column, ""), compute.utf8_is_space(column)))
 
 
-def coded(column: Any) -> tuple[list[Any], NDArray[Any]]:
+def coded(column: ArrowColumn) -> tuple[list[Any], NDArray[Any]]:
     """Returns the distinct cells in the order of their first rows. Also returns, for each row, the
     place of its cell in this list.
     """

@@ -19,6 +19,7 @@ from pyarrow import compute
 
 from fluffle.schemas import UserError
 from fluffle.schemas.errors import nearest
+from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import arrow, cells
 from fluffle.worker.files.rows import example_rows
 from fluffle.worker.files.sheets import ENCODE, Sheet, Wanted, same_name
@@ -279,7 +280,7 @@ class Column:
         return once or bool(np.all((np.diff(numbers) == 1) | (numbers[1:] == 0)))
 
     @cached_property
-    def _cells(self) -> Any:
+    def _cells(self) -> ArrowColumn:
         """The cells. Raises: UserError if a column of numbers has an empty cell."""
         column = arrow.cells_of(self._sheet.columns[self._place], self._table.rows)
         if arrow.is_text(column):
@@ -290,7 +291,7 @@ class Column:
         return column
 
     @cached_property
-    def trimmed(self) -> Any:
+    def trimmed(self) -> ArrowColumn:
         """The cells of the example rows, without blanks around text."""
         return (
             compute.utf8_trim_whitespace(self._cells) if arrow.is_text(self._cells) else self._cells
@@ -329,7 +330,7 @@ class Column:
         names: NDArray[np.str_] = np.array(words, np.str_)[rows]
         return names
 
-    def _cast(self, column: Any, whole: bool) -> NDArray[Any] | None:
+    def _cast(self, column: ArrowColumn, whole: bool) -> NDArray[Any] | None:
         """Returns plain numbers with one decimal mark. None: the cells must be read one by one.
 
         whole: whether to return int64 if all numbers are whole.

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import files_in
 from fluffle.worker.files.sheets import Sheet, Wanted, same_name
 from fluffle.worker.files.understood import (
@@ -133,7 +134,7 @@ def _parquet(file: Path) -> Sheet:
     )
 
 
-def _plain(column: Any) -> Any:
+def _plain(column: ArrowColumn) -> ArrowColumn:
     """If a column of categories or bytes contains text, returns the column as text."""
     import pyarrow as pa
 

@@ -16,6 +16,7 @@ from pyarrow import compute
 from pyarrow import csv as arrow
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import cells
 from fluffle.worker.files.sheets import ENCODE, Sheet, header
 from fluffle.worker.files.understood import several
@@ -274,7 +275,7 @@ def _has_row_names(width: int, rows: Sequence[_Record], text: bytes, delimiter: 
     return delimiter != "," or numbered
 
 
-def _without_formula(column: Any) -> Any:
+def _without_formula(column: ArrowColumn) -> ArrowColumn:
     """Replaces ``="007"`` by ``007``. Programs write ``="007"`` to keep zeros in spreadsheets."""
     if not compute.any(compute.starts_with(column[:1000], '="')).as_py():
         return column

@@ -15,6 +15,7 @@ from xml.etree import ElementTree
 import pyarrow as pa
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files.cells import OWN
 from fluffle.worker.files.sheets import Sheet, header
 from fluffle.worker.files.understood import several, some
@@ -109,7 +110,7 @@ def _table(
     )
 
 
-def _typed(cells: Sequence[Any]) -> Any:
+def _typed(cells: Sequence[Any]) -> ArrowColumn:
     """Returns a pyarrow column of numbers or booleans, or of text if the cells are mixed."""
     kinds = {type(cell) for cell in cells if cell != ""}
     filled = [None if cell == "" else cell for cell in cells]
@@ -123,7 +124,7 @@ def _typed(cells: Sequence[Any]) -> Any:
     return pa.chunked_array([pa.array(texts, pa.string())])
 
 
-def _text(cell: Any) -> str:
+def _text(cell: object) -> str:
     """Returns a cell as text: whole numbers without a decimal point, and dates in ISO 8601."""
     if isinstance(cell, float):
         if cell.is_integer() and abs(cell) < DIGITS:

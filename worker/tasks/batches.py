@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import Leaf, Nested
 from fluffle.worker.tasks.structure import count_of, leaves, mapped
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ def are_batches(found: object) -> bool:
     return any(hasattr(found, name) for name in ("element_spec", "num_batches", "batch_sampler"))
 
 
-def out_of_batches(found: Any, part: str) -> tuple[Any, Any]:
+def out_of_batches(found: Any, part: str) -> tuple[Nested, Nested]:
     """Returns the examples of all batches as arrays (x, y), in an order that is the same in
     every process.
 
@@ -96,7 +97,7 @@ def _endless(found: Any, part: str) -> UserError:
     )
 
 
-def _pair(batch: Any, part: str) -> tuple[Any, Any]:
+def _pair(batch: Any, part: str) -> tuple[Nested, Nested]:
     if not isinstance(batch, Sequence) or len(batch) != 2:
         of = "an array" if hasattr(batch, "shape") else f"a {type(batch).__name__}"
         if isinstance(batch, Sequence):
@@ -106,7 +107,7 @@ def _pair(batch: Any, part: str) -> tuple[Any, Any]:
     return x, y
 
 
-def _array(values: Any) -> Any:
+def _array(values: Any) -> Leaf:
     """Returns an array. Converts TensorFlow's text from bytes to str."""
     array = np.asarray(values)
     if array.dtype != object:
@@ -126,7 +127,7 @@ def batched(stream: tf.data.Dataset, size: int, whole: bool = False) -> tf.data.
     return batches.prefetch(_AHEAD)
 
 
-def _digests(x: Any, y: Any) -> list[bytes]:
+def _digests(x: Nested, y: Nested) -> list[bytes]:
     arrays = [*leaves(x), *leaves(y)]
     return [
         blake2b(b"".join(_bytes(array[row]) for array in arrays), digest_size=16).digest()
@@ -134,7 +135,7 @@ def _digests(x: Any, y: Any) -> list[bytes]:
     ]
 
 
-def _bytes(values: Any) -> bytes:
+def _bytes(values: Leaf) -> bytes:
     """Returns an example's bytes. The bytes of a text do not depend on other texts, although the
     longest text determines the array's dtype.
     """

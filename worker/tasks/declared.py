@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.errors import nearest
+from fluffle.worker.aliases import Nested
 from fluffle.worker.tasks.origins import origin_of
 
 _NUMBER = re.compile(r"[-+]?[0-9]+([.][0-9]+)?")
@@ -125,7 +126,7 @@ def names_of(declared: object) -> tuple[str, ...] | None:
     return None
 
 
-def in_columns(x: Any, columns: Sequence[str], source: str) -> Any:
+def in_columns(x: Nested, columns: Sequence[str], source: str) -> Nested:
     """Returns the inputs with exactly these columns, in this order.
 
     If the inputs are a data frame, its columns are selected by name. An array must have one column
@@ -152,7 +153,7 @@ def in_columns(x: Any, columns: Sequence[str], source: str) -> Any:
     return x[list(columns)].to_numpy(np.float32)
 
 
-def reordered(x: Any, names: Sequence[str], columns: Sequence[str], source: str) -> Any:
+def reordered(x: Nested, names: Sequence[str], columns: Sequence[str], source: str) -> Nested:
     """Returns the inputs with their columns in the order of the training data.
 
     names: the columns of ``x``. columns: the columns of the training data.
@@ -174,7 +175,7 @@ def reordered(x: Any, names: Sequence[str], columns: Sequence[str], source: str)
     return x.iloc[:, order] if hasattr(x, "iloc") else x[:, order]
 
 
-def in_classes(y: Any, classes: Sequence[str], source: str) -> Any:
+def in_classes(y: Nested, classes: Sequence[str], source: str) -> Nested:
     """Converts names of classes to the classes' numbers. Numbers stay unchanged.
 
     Raises: UserError for a target that is not one of the classes.
@@ -193,7 +194,7 @@ def in_classes(y: Any, classes: Sequence[str], source: str) -> Any:
 
 
 def check_same_kind(
-    found: tuple[Any, Any], training: tuple[Any, Any], are_declared: bool, source: str
+    found: tuple[Nested, Nested], training: tuple[Nested, Nested], are_declared: bool, source: str
 ) -> None:
     """Check that examples from files fit the training examples: they must have the same units, and
     the same kind of targets (classes or numbers). Raises: UserError.
@@ -219,7 +220,7 @@ def check_same_kind(
         )
 
 
-def renumbered(y: Any, names: Sequence[str], classes: Sequence[str], source: str) -> Any:
+def renumbered(y: Nested, names: Sequence[str], classes: Sequence[str], source: str) -> Nested:
     """Returns the labels, converted to the class numbers of the training data.
 
     names: the classes of ``y``. classes: the classes of the training data. If a test file is read

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.schemas import UserError
 from fluffle.schemas.errors import nearest
+from fluffle.worker.aliases import LossOrMetric
 
 if TYPE_CHECKING:
     import keras
@@ -52,7 +53,7 @@ def compile_model(
     )
 
 
-def _accuracy_for(loss: Any, model: keras.Model) -> Any:
+def _accuracy_for(loss: LossOrMetric, model: keras.Model) -> LossOrMetric:
     """Returns the metric for the accuracy. Keras's own metric would compare logits with 0.5."""
     import keras
 
@@ -62,7 +63,7 @@ def _accuracy_for(loss: Any, model: keras.Model) -> Any:
     return "accuracy"
 
 
-def loss_of(task: Task, model: keras.Model) -> Any:
+def loss_of(task: Task, model: keras.Model) -> LossOrMetric:
     """Returns the task's loss, or else the loss with which ``model()`` compiled the model."""
     return _said(task, model, "loss")
 
@@ -121,7 +122,7 @@ class _Metrics:
     def __init__(self) -> None:
         self._made_up: Counter[str] = Counter()
 
-    def made(self, metric: Any) -> Any:
+    def made(self, metric: LossOrMetric) -> LossOrMetric:
         """Returns the metric to pass to Keras's ``compile``."""
         import keras
 
@@ -133,7 +134,7 @@ class _Metrics:
             return metric
         return _known(metric, "metric", keras.metrics.get, keras.metrics)
 
-    def _named(self, metric: Any) -> Any:
+    def _named(self, metric: LossOrMetric) -> LossOrMetric:
         name = re.sub(r"_\d+$", "", metric.name)
         if name.replace("_", "") == type(metric).__name__.lower():
             number = self._made_up[name]
@@ -142,7 +143,7 @@ class _Metrics:
         return metric
 
 
-def _copy_of(metric: Any) -> Any:
+def _copy_of(metric: LossOrMetric) -> LossOrMetric:
     """Returns a copy of a metric.
 
     A user's own metric is copied by its attributes, because users rarely write get_config().
@@ -175,7 +176,7 @@ def _known(what: Any, kind: str, get: Any, module: Any) -> Any:
     return what
 
 
-def _classifies(loss: Any) -> bool:
+def _classifies(loss: LossOrMetric) -> bool:
     if isinstance(loss, dict | list | tuple):
         return False  # it is not clear which output's accuracy to use
     name = getattr(loss, "name", None) or getattr(loss, "__name__", None) or str(loss)

@@ -58,12 +58,12 @@ def note(origin: Origin, array: NDArray[Any]) -> None:
         _tell([origin.line])
 
 
-def origin_of(array: Any) -> Origin:
+def origin_of(array: object) -> Origin:
     """Returns how this array was read from its file. Parts of an array have the same origin."""
     return _of_array.get(id(_owner(array)), Origin())
 
 
-def tell_of(arrays: Iterable[Any]) -> None:
+def tell_of(arrays: Iterable[object]) -> None:
     """Log how the files of these arrays were read. If these files are not known, do the same for
     every file that is not in the log yet.
 

@@ -20,6 +20,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.data import PartitionTable
+from fluffle.worker.aliases import Nested
 from fluffle.worker.tasks.custom_partition import custom_partition
 from fluffle.worker.tasks.structure import are_measured, count_of, labels_of
 
@@ -373,7 +374,7 @@ def _natural(owners: ArrayLike | None, clients: int) -> Parts:
     return np.split(mine, np.cumsum(counts)[:-1])[:clients]
 
 
-def noisy(x: Any, parts: Sequence[Indices], noise: float, seed: int) -> NDArray[Any]:
+def noisy(x: Nested, parts: Sequence[Indices], noise: float, seed: int) -> NDArray[Any]:
     """Returns the inputs with noise for clients (feature skew). Each client has noisier inputs than
     the previous client.
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from functools import cache
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.worker.aliases import Nested
 from fluffle.worker.datasets import Dataset, Progress, fetch, load, recipe
 from fluffle.worker.tasks.task import Examples, Task
 
@@ -31,7 +33,7 @@ class StoredTask(Task):
         fetch(cls.data, progress)
 
     @abstractmethod
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         """Returns the model's layers. ``of`` is ``keras.layers``."""
 
     def model(self) -> keras.Model:
@@ -59,13 +61,13 @@ class _Images(StoredTask):
 
     largest: ClassVar[int] = 255
 
-    def preprocess(self, x: Any) -> Any:
+    def preprocess(self, x: Nested) -> Nested:
         import keras
 
         return keras.ops.cast(x, "float32") * (1 / self.largest)
 
 
-def _convolutions(of: Any, size: int, hidden: int) -> list[Any]:
+def _convolutions(of: ModuleType, size: int, hidden: int) -> list[keras.Layer]:
     """Returns two convolutions of this size, a hidden layer, and a layer for 10 classes."""
     return [
         of.Conv2D(32, size, padding="same", activation="relu"),
@@ -83,7 +85,7 @@ class MnistMlp(_Images):
 
     data = "mnist"
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         return [
             of.Input((28, 28)),
             of.Flatten(),
@@ -98,7 +100,7 @@ class MnistCnn(_Images):
 
     data = "mnist"
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         return [
             of.Input((28, 28)),
             of.Reshape((28, 28, 1)),
@@ -123,7 +125,7 @@ class MnistLr(_Images):
 
     data = "mnist"
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         return [
             of.Input(self.dataset().x.shape[1:]),
             of.Flatten(),
@@ -143,7 +145,7 @@ class CifarCnn(_Images):
 
     data = "cifar10"
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         return [of.Input((32, 32, 3)), *_convolutions(of, size=3, hidden=128)]
 
 
@@ -157,7 +159,7 @@ class ShakespeareGru(StoredTask):
 
     data = "shakespeare"
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         characters = len(recipe(self.data).classes)
         return [
             of.Input((80,), dtype="int32"),
@@ -166,7 +168,7 @@ class ShakespeareGru(StoredTask):
             of.Dense(characters, activation="softmax"),
         ]
 
-    def preprocess(self, x: Any) -> Any:
+    def preprocess(self, x: Nested) -> Nested:
         import keras
 
         return keras.ops.cast(x, "int32")
@@ -177,7 +179,7 @@ class WearablesCnn(StoredTask):
 
     data = "wearables"
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         return [
             of.Input((100, 6)),
             of.Conv1D(16, 8, strides=2, activation="relu"),
@@ -198,7 +200,7 @@ class HeartLr(StoredTask):
     data = "fed-heart"
     loss = "binary_crossentropy"
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         from keras.initializers import RandomUniform
 
         # The layer starts with the same initial weights as a linear layer in PyTorch. The initial

@@ -11,13 +11,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.worker.aliases import Leaf, Nested
 
-def count_of(part: Any) -> int:
+
+def count_of(part: Nested) -> int:
     """Returns the number of examples in inputs or targets."""
     return len(next(leaves(part)))
 
 
-def is_structured(part: Any) -> bool:
+def is_structured(part: Nested) -> bool:
     """Returns whether this is a dict, list or tuple of arrays. A list of numbers is one array."""
     if isinstance(part, Mapping):
         return True
@@ -26,12 +28,12 @@ def is_structured(part: Any) -> bool:
     return bool(part) and all(hasattr(one, "shape") or isinstance(one, Mapping) for one in part)
 
 
-def leaves(part: Any) -> Iterator[Any]:
+def leaves(part: Nested) -> Iterator[Leaf]:
     """Yields the arrays of inputs or targets."""
     return (array for _, array in named_leaves(part, ""))
 
 
-def named_leaves(part: Any, name: str) -> Iterator[tuple[str, Any]]:
+def named_leaves(part: Nested, name: str) -> Iterator[tuple[str, Leaf]]:
     """Yields each array with its name, such as ``x['age']`` if ``name`` is ``x``."""
     if not is_structured(part):
         yield name, part
@@ -41,7 +43,7 @@ def named_leaves(part: Any, name: str) -> Iterator[tuple[str, Any]]:
         yield from named_leaves(one, f"{name}[{key!r}]")
 
 
-def mapped(function: Callable[..., Any], part: Any, *others: Any) -> Any:
+def mapped(function: Callable[..., Leaf], part: Nested, *others: Nested) -> Nested:
     """Returns the function's result for each array, in the same structure.
 
     others: inputs or targets of the same structure. The function also gets their arrays.
@@ -53,7 +55,7 @@ def mapped(function: Callable[..., Any], part: Any, *others: Any) -> Any:
     return type(part)([mapped(function, *ones) for ones in zip(part, *others, strict=True)])
 
 
-def labels_of(y: Any) -> NDArray[Any] | None:
+def labels_of(y: Nested) -> NDArray[Any] | None:
     """Returns the class of each example as a number, shape (examples,). For each example, ``y`` may
     have a number, a row with one number, or a one-hot row.
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Self
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,6 +13,9 @@ from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.worker.datasets import Dataset, Progress, synthetic
 from fluffle.worker.tasks.stored import StoredTask
 from fluffle.worker.tasks.task import Examples
+
+if TYPE_CHECKING:
+    import keras
 
 
 class SyntheticLr(StoredTask):
@@ -45,7 +49,7 @@ class SyntheticLr(StoredTask):
         iid, sizes = bool(table.synthetic_iid), table.synthetic_sizes
         return synthetic.generate(alpha, beta, iid, devices, self.seed, sizes)
 
-    def layers(self, of: Any) -> list[Any]:
+    def layers(self, of: ModuleType) -> list[keras.Layer]:
         return [
             of.Input((synthetic.DIMENSION,)),
             of.Dense(synthetic.CLASSES, activation="softmax"),

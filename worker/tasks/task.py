@@ -17,6 +17,7 @@ from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.schemas.errors import printable
+from fluffle.worker.aliases import LossOrMetric, Nested
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.batches import are_batches, batched, out_of_batches
 from fluffle.worker.tasks.declared import (
@@ -45,8 +46,8 @@ class Examples(NamedTuple):
     If a model has several inputs or outputs, ``x`` or ``y`` is a dict, list or tuple of arrays.
     """
 
-    x: Any
-    y: Any
+    x: Nested
+    y: Nested
 
 
 class Task(ABC):
@@ -72,9 +73,9 @@ class Task(ABC):
     """
 
     #: A Keras loss, by name or object.
-    loss: Any = "sparse_categorical_crossentropy"
+    loss: LossOrMetric = "sparse_categorical_crossentropy"
     #: Keras metrics, by name or object. None: accuracy if the loss is a cross-entropy.
-    metrics: Sequence[Any] | None = None
+    metrics: Sequence[LossOrMetric] | None = None
     #: The weight of each output's loss, by name or in order, as in Keras's ``compile``.
     loss_weights: Any = None
     #: The weight of each class in the training loss, as in Keras's ``fit``: {0: 1.0, 1: 9.0}. None:
@@ -220,7 +221,7 @@ class Task(ABC):
             raise ValueError(f"there is no client {client!r}. Clients are 0 to {self.clients - 1}.")
         return self._partition[int(client)]
 
-    def preprocess(self, x: Any) -> Any:
+    def preprocess(self, x: Nested) -> Nested:
         """Converts a batch of inputs to the form that the model needs. The batch is a tensor,
         and this code is compiled.
         """
@@ -268,7 +269,7 @@ class Task(ABC):
         return np.arange(count_of(_given(self, "dataset").y), dtype=np.int32)
 
     @cached_property
-    def _noisy(self) -> Any:
+    def _noisy(self) -> Nested:
         parts = [self.client_indices(str(client)) for client in range(self.clients)]
         return noisy(_given(self, "dataset").x, parts, self.partition.noise or 0.0, self.seed)
 
@@ -353,7 +354,7 @@ def _as_declared(task: Task, part: str, found: Examples) -> Examples:
     return Examples(x, y)
 
 
-def _columns_of(x: Any) -> tuple[str, ...]:
+def _columns_of(x: Nested) -> tuple[str, ...]:
     """Returns the names of the columns of a data frame or an array's file, or () if unknown."""
     if is_structured(x):
         return ()

@@ -6,13 +6,16 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FunctionType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fluffle.schemas import UserError
 from fluffle.worker.tasks.losses import compiled_with
 
+if TYPE_CHECKING:
+    import keras
 
-def twin_of(model: Any) -> Any:
+
+def twin_of(model: keras.Model) -> keras.Model:
     """Returns an independent copy with the same weights. Raises: UserError."""
     try:
         with _all_found(model):
@@ -37,7 +40,7 @@ _RENAMING = threading.Lock()
 
 
 @contextmanager
-def _all_found(model: Any) -> Iterator[None]:
+def _all_found(model: keras.Model) -> Iterator[None]:
     """Let Keras find the model's own functions and classes.
 
     For example, Keras saves only the name of a user's activation function. To find the function
@@ -63,7 +66,7 @@ def _all_found(model: Any) -> Iterator[None]:
                 one.__name__ = name
 
 
-def batch_of(model: Any) -> int | None:
+def batch_of(model: keras.Model) -> int | None:
     """Returns the only batch size that the model accepts, or None for any. Raises: UserError."""
     remembers = any(getattr(layer, "stateful", False) for layer in model._flatten_layers())
     inputs = getattr(model, "inputs", None) or ()
@@ -85,7 +88,7 @@ def _is_written(tensor: Any) -> bool:
     return made is None or made.config["batch_shape"] is None or made.config["dtype"] is None
 
 
-def _untrained(model: Any) -> Any:
+def _untrained(model: keras.Model) -> keras.Model:
     """Returns a model of the same configuration. Models of Keras's own classes are not compiled."""
 
     if type(model).__module__.startswith("keras."):
@@ -98,7 +101,7 @@ def _untrained(model: Any) -> Any:
     return twin
 
 
-def _cloned(model: Any) -> Any:
+def _cloned(model: keras.Model) -> keras.Model:
     """Returns a copy like ``keras.models.clone_model``, but does not compile it. Keras would
     compile the copy, and look up its losses and metrics by name.
     """
@@ -121,7 +124,7 @@ def _cloned(model: Any) -> Any:
     return keras.Sequential(layers, name=model.name)
 
 
-def _again(layer: Any) -> Any:
+def _again(layer: keras.Layer) -> keras.Layer:
     """Returns a copy of a layer.
 
     Many layers in Keras's guides cannot be made again from their own configuration. Fluffle copies
@@ -144,7 +147,7 @@ def _again(layer: Any) -> Any:
     return twin
 
 
-def _adapt(twin: Any, model: Any) -> None:
+def _adapt(twin: keras.Model, model: keras.Model) -> None:
     """Copy what a configuration lacks: LoRA adapters, vocabularies, and what is trainable."""
     pairs = list(zip(twin._flatten_layers(), model._flatten_layers(), strict=True))
     for made, given in pairs:
@@ -158,7 +161,7 @@ def _adapt(twin: Any, model: Any) -> None:
         own.trainable = other.trainable
 
 
-def _copy_table(made: Any, given: Any) -> None:
+def _copy_table(made: keras.Layer, given: keras.Layer) -> None:
     """Copy the vocabulary of an adapted look-up layer, as in ``TextVectorization``."""
     import keras
 

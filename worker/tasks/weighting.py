@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.tasks.structure import are_measured, count_of, labels_of
 from fluffle.worker.tasks.task import Examples, Task
 
@@ -33,7 +34,7 @@ def weights_of(task: Task, examples: Examples) -> NDArray[np.float32] | None:
     return weights.astype(np.float32)
 
 
-def along(weights: Any, predicted: Any) -> Any:
+def along(weights: Tensor, predicted: Nested) -> Tensor:
     """Returns the examples' weights in the shape that Keras needs for these predictions.
     ``weights`` has the shape (n,).
 
@@ -48,7 +49,7 @@ def along(weights: Any, predicted: Any) -> Any:
     return ops.reshape(weights, (-1, *(1,) * more))
 
 
-def _by_class(of_class: Any, y: Any) -> NDArray[np.float64]:
+def _by_class(of_class: Any, y: Nested) -> NDArray[np.float64]:
     labels = labels_of(y)
     if labels is None or are_measured(labels):
         raise UserError("class_weight needs one label for each example")

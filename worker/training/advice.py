@@ -10,6 +10,7 @@ from fluffle.schemas import Experiment
 from fluffle.schemas.sizes import MB, human_bytes
 from fluffle.schemas.tensors import DTYPES
 from fluffle.schemas.training import TrainingTable
+from fluffle.worker.aliases import Variable
 from fluffle.worker.tasks.losses import loss_of
 
 if TYPE_CHECKING:
@@ -100,7 +101,7 @@ def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
     )
 
 
-def _missing(optimizer: Any, training: TrainingTable) -> list[str]:
+def _missing(optimizer: keras.Optimizer, training: TrainingTable) -> list[str]:
     """Returns the ``[training]`` settings that make clients use this Keras optimizer."""
     from fluffle.worker.training.keras_optimizers import of_keras
 
@@ -124,12 +125,12 @@ def _missing(optimizer: Any, training: TrainingTable) -> list[str]:
 _OF_SGD = ("momentum", "nesterov")
 
 
-def _parameters(optimizer: Any) -> dict[str, Any]:
+def _parameters(optimizer: keras.Optimizer) -> dict[str, Any]:
     config: dict[str, Any] = optimizer.get_config()
     return {key: config[key] for key in config if key not in ("name", "loss_scale_factor")}
 
 
-def _short(value: Any) -> str:
+def _short(value: object) -> str:
     """Returns the number as text, without rounding errors of float32: 0.49999998 becomes 0.5."""
     return f"{value:.6g}" if isinstance(value, float) else str(value).lower()
 
@@ -172,5 +173,5 @@ def _patterns(wanted: set[str], others: set[str]) -> list[str]:
     )  # fmt: skip
 
 
-def _bytes(variable: Any) -> int:
+def _bytes(variable: Variable) -> int:
     return DTYPES[variable.dtype].itemsize if variable.dtype in DTYPES else 0

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 from numbers import Number
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from fluffle.schemas import UserError
 from fluffle.schemas.errors import printable
+from fluffle.worker.aliases import Leaf, Nested, Tensor
 from fluffle.worker.tasks.structure import mapped
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.weighting import weights_of
@@ -28,22 +28,22 @@ class Batches:
         weights = weights_of(task, examples) if part == "dataset" else None
         self._weights = None if weights is None else tf.constant(weights)
 
-    def take(self, indices: Any) -> tuple[Any, ...]:
+    def take(self, indices: Tensor) -> tuple[Nested, ...]:
         """Returns the inputs x and the targets y of these examples. If examples have different
         weights, also returns the weights.
         """
-        parts: tuple[Any, ...] = (self._x, self._y)
+        parts: tuple[Nested, ...] = (self._x, self._y)
         if self._weights is not None:
             parts = (*parts, self._weights)
         return tuple(mapped(lambda tensor: tf.gather(tensor, indices), part) for part in parts)
 
-    def first(self, count: int) -> tuple[Any, Any]:
+    def first(self, count: int) -> tuple[Nested, Nested]:
         """Returns (x, y) of the first examples."""
         x, y = (mapped(lambda tensor: tensor[:count], part) for part in (self._x, self._y))
         return x, y
 
 
-def tensor(array: Any, part: str) -> Any:
+def tensor(array: Leaf, part: str) -> Tensor:
     """Returns an array as a tensor. ``part`` is the method that returned the array, such as
     ``dataset``. Raises: UserError.
     """
@@ -58,7 +58,7 @@ def tensor(array: Any, part: str) -> Any:
         ) from None
 
 
-def _check_columns(array: Any, part: str) -> None:
+def _check_columns(array: Leaf, part: str) -> None:
     """Check that all columns of a table are numbers. Raises: UserError."""
     cells = np.asarray(array, object)
     if cells.ndim != 2:

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Plan, UserError
+from fluffle.worker.aliases import Leaf
 from fluffle.worker.tasks.losses import named_accuracy
 from fluffle.worker.tasks.structure import count_of, mapped
 from fluffle.worker.tasks.task import Task, examples_of
@@ -58,7 +59,7 @@ def new_model(task: Task) -> keras.Model:
 
 
 def _build(task: Task, model: keras.Model) -> None:
-    def symbol(batch: Any) -> keras.KerasTensor:
+    def symbol(batch: Leaf) -> keras.KerasTensor:
         dtype = keras.backend.standardize_dtype(batch.dtype)
         return keras.KerasTensor((None, *batch.shape[1:]), dtype)
 

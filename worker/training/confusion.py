@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 import keras
 import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Plan
+from fluffle.worker.aliases import Nested
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.structure import labels_of, mapped
 from fluffle.worker.tasks.task import Task, examples_of
@@ -46,6 +46,6 @@ def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
     return counts
 
 
-def _outputs(model: keras.Model, task: Task, indices: NDArray[np.int32]) -> Any:
+def _outputs(model: keras.Model, task: Task, indices: NDArray[np.int32]) -> Nested:
     x = mapped(partial(np.take, indices=indices, axis=0), examples_of(task, "test").x)
     return model(task.preprocess(x), training=False)

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas.sizes import MB
+from fluffle.worker.aliases import Nested
 from fluffle.worker.tasks.losses import loss_of
 from fluffle.worker.tasks.structure import are_measured, is_structured, labels_of
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
@@ -94,7 +95,7 @@ def _look_at_examples(task: Task, model: keras.Model, has_test: bool) -> None:
     _look_at_layers(task, model, _some(x, count)[:count])
 
 
-def _numbers_of(part: Any) -> NDArray[Any] | None:
+def _numbers_of(part: Nested) -> NDArray[Any] | None:
     """Returns these inputs or targets if they are one array of numbers, otherwise None."""
     if part is None or is_structured(part):
         return None

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import tensorflow as tf
 
+from fluffle.worker.aliases import Tensor
 from fluffle.worker.training.execution import Execution
 
 #: The largest number of examples of a client. An int32 can contain twice this number.
@@ -25,14 +25,14 @@ class Epochs:
     #: A variable that ends the loop before the next batch as soon as it is true.
     stopped: tf.Variable | None = None
 
-    def mean(self, execution: Execution, indices: Any) -> Any:
+    def mean(self, execution: Execution, indices: Tensor) -> Tensor:
         """Run one step for each batch of these examples. Returns the mean loss of the examples."""
         batch_size = min(self.batch_size, _MOST)
         total = tf.size(indices)
         if self.whole:
             total -= total % batch_size
 
-        def body(start: Any, loss: Any) -> tuple[Any, Any]:
+        def body(start: Tensor, loss: Tensor) -> tuple[Tensor, Tensor]:
             end = tf.minimum(start + batch_size, total)
             step = tf.cast(execution.step(indices[start:end]), tf.float32)
             return end, loss + step * tf.cast(end - start, tf.float32)
@@ -46,8 +46,13 @@ class Epochs:
         return loss / tf.cast(total, tf.float32)
 
     def shuffled(
-        self, execution: Execution, indices: Any, seed: Any, number: Any, examples: Any = None
-    ) -> Any:
+        self,
+        execution: Execution,
+        indices: Tensor,
+        seed: Tensor,
+        number: Tensor,
+        examples: Tensor = None,
+    ) -> Tensor:
         """Train epoch ``number`` on the examples in a new random order. Returns the mean loss of
         these examples.
 
@@ -57,7 +62,9 @@ class Epochs:
         order = tf.random.experimental.stateless_shuffle(indices, seed, alg="philox")
         return self.mean(execution, order if examples is None else order[:examples])
 
-    def until(self, end: Any, execution: Execution, indices: Any, seed: Any, number: Any) -> Any:
+    def until(
+        self, end: Tensor, execution: Execution, indices: Tensor, seed: Tensor, number: Tensor
+    ) -> Tensor:
         """Train the epochs from ``number`` up to, but not including, ``end``. Returns the number
         of the next epoch.
         """
@@ -69,6 +76,6 @@ class Epochs:
         )
         return number
 
-    def _unless_stopped(self, more: Any) -> Any:
+    def _unless_stopped(self, more: Tensor) -> Tensor:
         """Returns the loop's condition, which also requires ``more`` to be true."""
         return more if self.stopped is None else tf.logical_and(more, tf.logical_not(self.stopped))

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.errors import printable
+from fluffle.worker.aliases import LossOrMetric
 from fluffle.worker.tasks.losses import loss_of
 from fluffle.worker.tasks.structure import is_structured, named_leaves
 from fluffle.worker.tasks.task import Examples, Task
@@ -190,7 +191,7 @@ def is_of_numbers(kind: str) -> bool:
     return _OF_NUMBERS.match(kind) is not None
 
 
-def kind_of(loss: Any) -> str:
+def kind_of(loss: LossOrMetric) -> str:
     """Returns the name of the Keras function for a loss or a metric, such as
     ``binary_crossentropy``. ``loss`` is a name, a function or an object.
 

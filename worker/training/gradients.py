@@ -15,16 +15,17 @@ from typing import Any
 import tensorflow as tf
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.schedules import LocalOptimizer
 
 _FIRST_SCALE, _GROWS_AFTER = 2.0**15, 2000
 
 
-def gradients_of(tape: tf.GradientTape, loss: Any, values: Sequence[Any]) -> list[Any]:
+def gradients_of(tape: tf.GradientTape, loss: Tensor, values: Sequence[Variable]) -> list[Gradient]:
     """Returns a gradient for each value. If the loss does not depend on a value, its gradient is
     None. Raises: UserError.
     """
-    found: list[Any] = tape.gradient(loss, values)
+    found: list[Gradient] = tape.gradient(loss, values)
     if all(gradient is None for gradient in found):
         raise UserError(
             "no gradient: the loss does not depend on any trainable weight of the model. Common "
@@ -43,7 +44,7 @@ class LossScaled(LocalOptimizer):
         self._scale = tf.Variable(_FIRST_SCALE, trainable=False)
         self._good = tf.Variable(0, trainable=False)
 
-    def scaled(self, loss: Any) -> Any:
+    def scaled(self, loss: Tensor) -> Tensor:
         """Returns the loss multiplied by the scale."""
         return loss * tf.cast(self._scale, loss.dtype)
 
@@ -53,7 +54,7 @@ class LossScaled(LocalOptimizer):
         self._scale.assign(_FIRST_SCALE)
         self._good.assign(0)
 
-    def apply(self, gradients: Sequence[Any]) -> None:
+    def apply(self, gradients: Sequence[Gradient]) -> None:
         """Apply one step. If the scaled gradients are not finite, skip the step and use a
         smaller scale.
         """
@@ -66,14 +67,14 @@ class LossScaled(LocalOptimizer):
         finite = [tf.reduce_all(tf.math.is_finite(g)) for g in dense]
         apply = super().apply
 
-        def step() -> Any:
+        def step() -> Tensor:
             apply(unscaled)
             grows = self._good.assign_add(1) >= _GROWS_AFTER
             larger = tf.where(tf.math.is_finite(self._scale * 2), self._scale * 2, self._scale)
             self._scale.assign(tf.where(grows, larger, self._scale))
             return self._good.assign(tf.where(grows, 0, self._good))
 
-        def leave_out() -> Any:
+        def leave_out() -> Tensor:
             self._scale.assign(self._scale / 2)
             return self._good.assign(0)
 

@@ -12,9 +12,10 @@ import numpy as np
 from fluffle.schemas import UserError
 from fluffle.schemas.errors import nearest
 from fluffle.schemas.training import TrainingTable
+from fluffle.worker.aliases import Variable
 
 
-def of_keras(table: TrainingTable) -> Any:
+def of_keras(table: TrainingTable) -> keras.Optimizer:
     """Returns the Keras optimizer that this table names. Raises: UserError if Keras has no such
     optimizer, or if the optimizer does not accept the parameters.
     """
@@ -42,7 +43,7 @@ def of_keras(table: TrainingTable) -> Any:
     return made
 
 
-def build(optimizer: Any, variables: Sequence[Any]) -> dict[int, int]:
+def build(optimizer: keras.Optimizer, variables: Sequence[Variable]) -> dict[int, int]:
     """Build the optimizer for these variables of a model.
 
     Some optimizers, such as ScheduleFreeAdamW, have variables that start as a copy of a weight.

@@ -13,6 +13,7 @@ from typing import Any
 import keras
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import Variable
 from fluffle.worker.tasks.twin import batch_of
 from fluffle.worker.training.variables import layers_of
 
@@ -44,7 +45,7 @@ def forget(model: keras.Model) -> None:
         state.assign(keras.ops.zeros_like(state.value))
 
 
-def recurrent_states(model: keras.Model) -> list[Any]:
+def recurrent_states(model: keras.Model) -> list[Variable]:
     """Returns the state variables of stateful recurrent layers."""
     layers = [layer for layer in layers_of(model) if getattr(layer, "stateful", False)]
     return [state for layer in layers for state in keras.tree.flatten(layer.states or ())]

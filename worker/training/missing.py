@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from fluffle.plugins import user_code
 from fluffle.schemas import UserError
 from fluffle.schemas.tensors import is_float
+from fluffle.worker.aliases import Leaf, Nested, Tensor
 from fluffle.worker.tasks.declared import names_of
 from fluffle.worker.tasks.structure import mapped, named_leaves
 from fluffle.worker.tasks.task import Task, examples_of
@@ -80,14 +81,14 @@ def example_with(task: Task, part: str, example: int, what: str) -> str:
     return f"{file}: {part}(): example {example}{next(mine, '')} has {what}"
 
 
-def pieces(array: Any) -> Iterator[tuple[int, NDArray[Any]]]:
+def pieces(array: Leaf) -> Iterator[tuple[int, NDArray[Any]]]:
     """Yields the array in pieces of limited size, each with the number of its first example."""
     rows = max(1, _AT_ONCE // max(1, int(np.prod(np.shape(array)[1:]))))
     for start in range(0, len(array), rows):
         yield start, np.asarray(array[start : start + rows])
 
 
-def _places(array: Any) -> Iterator[tuple[int, int]]:
+def _places(array: Leaf) -> Iterator[tuple[int, int]]:
     """Yields (example, column) of the first NaN or infinity in each column."""
     seen: set[int] = set()
     for start, piece in pieces(array):
@@ -103,7 +104,7 @@ def _places(array: Any) -> Iterator[tuple[int, int]]:
                 yield start + int(wrong[:, column].argmax()), column
 
 
-def _described(task: Task, name: str, array: Any, example: int, place: int) -> str:
+def _described(task: Task, name: str, array: Leaf, example: int, place: int) -> str:
     """Returns a text with the value and its place."""
     own = np.asarray(array[example : example + 1])[0]
     value = f"{float(own.reshape(-1)[place]):g}".replace("nan", "NaN").replace("inf", "infinity")
@@ -117,7 +118,7 @@ def _described(task: Task, name: str, array: Any, example: int, place: int) -> s
     return f"{value} in {name}, column {place if columns is None else repr(columns[place])}"
 
 
-def _one(example: int, times: int, array: Any) -> NDArray[Any]:
+def _one(example: int, times: int, array: Leaf) -> NDArray[Any]:
     """Returns a batch of only this example."""
     return np.repeat(np.asarray(array[example : example + 1]), times, axis=0)
 
@@ -129,7 +130,7 @@ def _filled(array: NDArray[Any]) -> NDArray[Any]:
     return np.asarray(np.nan_to_num(array, posinf=0.0, neginf=0.0))
 
 
-def _is_learned(task: Task, model: keras.Model, given: Any, part: str) -> bool:
+def _is_learned(task: Task, model: keras.Model, given: Nested, part: str) -> bool:
     """Returns whether the loss of a batch is finite. For training examples, the gradients must be
     finite, too.
     """
@@ -138,7 +139,7 @@ def _is_learned(task: Task, model: keras.Model, given: Any, part: str) -> bool:
     x, y = mapped(keras.ops.convert_to_tensor, given)
     values = [variable.value for variable in model.trainable_variables]
 
-    def loss_of(values: Any) -> Any:
+    def loss_of(values: Nested) -> Tensor:
         with keras.StatelessScope(zip(model.trainable_variables, values, strict=True)):
             return model.compute_loss(x, y, model(task.preprocess(x), training=False))
 

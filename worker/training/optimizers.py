@@ -8,15 +8,19 @@ new state, because a state belongs to one client's turn.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import tensorflow as tf
 
 from fluffle.schemas.training import TrainingTable
+from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.keras_optimizers import build, of_keras
 
+if TYPE_CHECKING:
+    import keras
 
-def make(table: TrainingTable, variables: Sequence[Any]) -> _Fused | OfKeras:
+
+def make(table: TrainingTable, variables: Sequence[Variable]) -> _Fused | OfKeras:
     """Returns the optimizer that the table ``[training]`` describes, for these Keras variables.
     Raises: UserError.
     """
@@ -34,12 +38,12 @@ class _Fused:
     #: As in ``OfKeras``.
     copies: Collection[int] = ()
 
-    def __init__(self, table: TrainingTable, variables: Sequence[Any]) -> None:
+    def __init__(self, table: TrainingTable, variables: Sequence[Variable]) -> None:
         #: The learning rate of the next step, as a number or a tensor.
-        self.learning_rate: Any = table.learning_rate
+        self.learning_rate: Tensor = table.learning_rate
         self._variables = variables
         #: All variables that the optimizer keeps between steps.
-        self.variables: list[Any] = []
+        self.variables: list[Variable] = []
 
     def finish(self) -> None:
         """Does nothing."""
@@ -48,17 +52,17 @@ class _Fused:
         for slot in self.variables:
             slot.assign(tf.zeros_like(slot))
 
-    def _slots(self) -> list[Any]:
+    def _slots(self) -> list[Variable]:
         return [tf.Variable(tf.zeros(v.shape, v.dtype), trainable=False) for v in self._variables]
 
-    def apply(self, gradients: Sequence[Any]) -> None:
+    def apply(self, gradients: Sequence[Gradient]) -> None:
         for i, (variable, gradient) in enumerate(zip(self._variables, gradients, strict=True)):
             if gradient is not None:
                 self._update(i, variable, gradient)
                 if variable.constraint is not None:
                     variable.assign(variable.constraint(variable))
 
-    def _update(self, i: int, variable: Any, gradient: Any) -> None:
+    def _update(self, i: int, variable: Variable, gradient: Gradient) -> None:
         """gradient: a tensor, or ``tf.IndexedSlices`` for an embedding."""
         raise NotImplementedError
 
@@ -66,12 +70,12 @@ class _Fused:
 class FusedSgd(_Fused):
     """Computes the same steps as keras.optimizers.SGD, but faster."""
 
-    def __init__(self, table: TrainingTable, variables: Sequence[Any]) -> None:
+    def __init__(self, table: TrainingTable, variables: Sequence[Variable]) -> None:
         super().__init__(table, variables)
         self._momentum, self._nesterov = table.momentum, table.nesterov
         self.variables = self._velocities = self._slots() if table.momentum else []
 
-    def _update(self, i: int, variable: Any, gradient: Any) -> None:
+    def _update(self, i: int, variable: Variable, gradient: Gradient) -> None:
         gradient, handle = tf.convert_to_tensor(gradient), variable.value.handle
         rate = tf.cast(self.learning_rate, gradient.dtype)
         if not self._velocities:
@@ -94,19 +98,19 @@ class FusedAdam(_Fused):
 
     _BETA_1, _BETA_2, _EPSILON = 0.9, 0.999, 1e-7
 
-    def __init__(self, table: TrainingTable, variables: Sequence[Any]) -> None:
+    def __init__(self, table: TrainingTable, variables: Sequence[Variable]) -> None:
         super().__init__(table, variables)
         self._momentums = self._slots()
         self._velocities = self._slots()
         self._step = tf.Variable(0, dtype=tf.int32, trainable=False)
         self.variables = [self._step, *self._momentums, *self._velocities]
 
-    def apply(self, gradients: Sequence[Any]) -> None:
+    def apply(self, gradients: Sequence[Gradient]) -> None:
         step = tf.cast(self._step.assign_add(1), tf.float32)
         self._powers = tf.pow(self._BETA_1, step), tf.pow(self._BETA_2, step)
         super().apply(gradients)
 
-    def _update(self, i: int, variable: Any, gradient: Any) -> None:
+    def _update(self, i: int, variable: Variable, gradient: Gradient) -> None:
         if isinstance(gradient, tf.IndexedSlices):
             self._update_rows(i, variable.value, gradient)
             return
@@ -126,7 +130,7 @@ class FusedAdam(_Fused):
             **{name: tf.cast(value, gradient.dtype) for name, value in constants.items()},
         )
 
-    def _update_rows(self, i: int, variable: Any, gradient: Any) -> None:
+    def _update_rows(self, i: int, variable: Variable, gradient: Gradient) -> None:
         """Update an embedding as Keras does on TensorFlow.
 
         If a batch contains a token several times, the token's row has several gradients. Keras
@@ -147,13 +151,13 @@ class FusedAdam(_Fused):
 class OfKeras:
     """Uses an optimizer of keras.optimizers, for all optimizers except SGD and Adam."""
 
-    def __init__(self, optimizer: Any, variables: Sequence[Any]) -> None:
+    def __init__(self, optimizer: keras.Optimizer, variables: Sequence[Variable]) -> None:
         """optimizer: a new optimizer, which is not built yet."""
         self._optimizer = optimizer
         self._variables = variables
         #: The positions in ``variables`` that ``reset`` sets to the model's current weights.
         self.copies = copies = build(optimizer, variables)
-        self.variables: list[Any] = list(optimizer.variables)
+        self.variables: list[Variable] = list(optimizer.variables)
         #: The initial value of each variable, or the weight that it copies. Some optimizers'
         #: variables do not start at zero, such as the variables of Adagrad and Ftrl.
         self.starts = [
@@ -162,12 +166,12 @@ class OfKeras:
         ]
 
     @property
-    def learning_rate(self) -> Any:
+    def learning_rate(self) -> Variable:
         """The learning rate, as a Keras variable."""
         return self._optimizer.learning_rate
 
     @learning_rate.setter
-    def learning_rate(self, value: Any) -> None:
+    def learning_rate(self, value: Tensor) -> None:
         self._optimizer.learning_rate.assign(value)
 
     def reset(self) -> None:
@@ -178,5 +182,5 @@ class OfKeras:
         """Replace the weights by their averages if EMA is on, as at the end of ``fit``."""
         self._optimizer.finalize_variable_values(self._variables)
 
-    def apply(self, gradients: Sequence[Any]) -> None:
+    def apply(self, gradients: Sequence[Gradient]) -> None:
         self._optimizer.apply(gradients, self._variables)

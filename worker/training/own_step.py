@@ -19,6 +19,7 @@ import tensorflow as tf
 from numpy.typing import NDArray
 
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.worker.aliases import Graph, Nested, Tensor, Variable
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.building import BUILDING, floats
@@ -61,7 +62,7 @@ class OwnStepTrainer(Trainer):
                     )
             _say_once(type(self._model).__name__)
 
-    def _measure(self, weights: Any, part: str, indices: NDArray[np.int32]) -> dict[str, float]:
+    def _measure(self, weights: Tensor, part: str, indices: NDArray[np.int32]) -> dict[str, float]:
         if not has_own(self._model, "test_step"):
             return super()._measure(weights, part, indices)
         self._assign(weights)
@@ -92,17 +93,17 @@ class OwnStepTrainer(Trainer):
         self._check_inputs("dataset", indices, found)
         return Trained(self._named([v.value for v in self._weights]), len(indices), found)
 
-    def _data(self, batch: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _data(self, batch: tuple[Nested, ...]) -> tuple[Nested, ...]:
         """Returns a batch in the form that ``fit`` passes to a step."""
         x, *others = batch
         return (self.task.preprocess(x), *others)
 
     @cached_property
-    def _train_step(self) -> Any:
+    def _train_step(self) -> Graph:
         return tf.function(self._model.train_step, autograph=False, reduce_retracing=True)
 
     @cached_property
-    def _test_step(self) -> Any:
+    def _test_step(self) -> Graph:
         return tf.function(self._model.test_step, autograph=False, reduce_retracing=True)
 
     def _compile(self) -> None:
@@ -112,12 +113,12 @@ class OwnStepTrainer(Trainer):
             self._model.jit_compile = False  # on a CPU, compiling takes longer than it saves
 
     @cached_property
-    def _optimizer_state(self) -> list[tuple[Any, Any]]:
+    def _optimizer_state(self) -> list[tuple[Variable, Tensor]]:
         """Returns each variable of the model's optimizers with its start (see ``OfKeras``)."""
         with BUILDING:
             first = self._examples("dataset").take(tf.range(self._whole or 1))
             self._model.train_step(self._data(first))  # creates the optimizers' variables
-            found: list[tuple[Any, Any]] = []
+            found: list[tuple[Variable, Tensor]] = []
             for optimizer in optimizers_of(self._model):
                 fresh = type(optimizer).from_config(optimizer.get_config())
                 starts = OfKeras(fresh, optimizer._trainable_variables).starts
@@ -125,7 +126,7 @@ class OwnStepTrainer(Trainer):
             return found
 
 
-def optimizers_of(model: keras.Model) -> list[Any]:
+def optimizers_of(model: keras.Model) -> list[keras.Optimizer]:
     """Returns the optimizers of a model, from ``compile`` or its attributes."""
     held = [*vars(model).values(), getattr(model, "optimizer", None)]
     unique = {id(o): o for o in held if isinstance(o, keras.optimizers.Optimizer)}

@@ -6,9 +6,9 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from fluffle.schemas import UserError
+from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.algorithms.base import Phase
 
 
@@ -23,11 +23,11 @@ class Stage:
     #: first in this order.
     still: frozenset[int] = frozenset()
 
-    def trained(self, parameters: Sequence[Any]) -> list[Any]:
+    def trained(self, parameters: Sequence[Variable]) -> list[Variable]:
         """Returns the trainable weights that this stage trains."""
         return [v for i, v in enumerate(parameters) if i not in self.still]
 
-    def spread(self, gradients: Sequence[Any], parameters: int) -> list[Any]:
+    def spread(self, gradients: Sequence[Gradient], parameters: int) -> list[Gradient]:
         """Returns a list with a gradient for each trainable weight. The gradient of a weight that
         does not change is None.
         """
@@ -42,7 +42,7 @@ class Stage:
                 warnings.filterwarnings("ignore", "Gradients do not exist")
             yield
 
-    def held(self, weights: Sequence[Any]) -> list[tuple[Any, Any]]:
+    def held(self, weights: Sequence[Variable]) -> list[tuple[Variable, Tensor]]:
         """Returns the positions and values of unchanged weights, in the graph. Statistics always
         change.
         """

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from typing import Any
 
 import tensorflow as tf
 
+from fluffle.worker.aliases import Graph, Tensor, Variable
 
-def with_other_variables(function: Any, ours: Sequence[Any], others: Sequence[Any]) -> Any:
+
+def with_other_variables(
+    function: Graph, ours: Sequence[Variable], others: Sequence[Variable]
+) -> Graph:
     """Returns a compiled function that uses the variables ``others`` in place of ``ours``.
 
     All other variables of the function are copied. Examples and look-up tables are shared.
@@ -29,7 +32,7 @@ def with_other_variables(function: Any, ours: Sequence[Any], others: Sequence[An
     return reused
 
 
-def _copied(captured: Any) -> Any:
+def _copied(captured: Tensor) -> Tensor:
     """Returns a new variable if the tensor is the handle of a variable, otherwise the tensor."""
     if captured.dtype != tf.resource or captured._handle_data is None:
         return captured

@@ -14,6 +14,7 @@ import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import spec
+from fluffle.worker.aliases import Leaf
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.structure import mapped
@@ -91,7 +92,7 @@ def _serving(model: keras.Model, task: Task):  # type: ignore[no-untyped-def]
 def _input_of(task: Task) -> Any:
     import tensorflow as tf
 
-    def spec_of(array: Any) -> tf.TensorSpec:
+    def spec_of(array: Leaf) -> tf.TensorSpec:
         x = tf.convert_to_tensor(array[:1])
         return tf.TensorSpec([None, *x.shape[1:]], x.dtype)
 

@@ -15,6 +15,7 @@ from fluffle.schemas import Tensors
 from fluffle.schemas.schedules import Cosine, Schedule, StepDecay
 from fluffle.schemas.tensors import group, named
 from fluffle.schemas.training import TrainingTable
+from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training import optimizers
 from fluffle.worker.training.seeds import Purpose, optimizer_group
 from fluffle.worker.training.trained import Job
@@ -29,8 +30,8 @@ class LocalOptimizer:
     def __init__(
         self,
         table: TrainingTable,
-        variables: Sequence[Any],
-        changed: Callable[[Sequence[Any]], Sequence[Any]],
+        variables: Sequence[Variable],
+        changed: Callable[[Sequence[Gradient]], Sequence[Gradient]],
     ) -> None:
         """changed: returns the gradients as the client's algorithm has changed them. Raises:
         UserError.
@@ -39,7 +40,7 @@ class LocalOptimizer:
         self._changed = changed
         self._keeps = table.optimizer_state == "keep"
         self._inner = optimizers.make(table, variables)
-        self._begins: list[Any] = []
+        self._begins: list[Variable] = []
         if self._keeps:
             first = [tf.convert_to_tensor(v) for v in self._inner.variables]
             self._first = [value.numpy() for value in first]
@@ -48,7 +49,7 @@ class LocalOptimizer:
         self._of_version = tf.Variable(1.0, trainable=False)
 
     @property
-    def variables(self) -> list[Any]:
+    def variables(self) -> list[Variable]:
         """All variables of the optimizer."""
         return [*self._inner.variables, *self._begins, self._step, self._of_version]
 
@@ -80,11 +81,11 @@ class LocalOptimizer:
                 self._inner.variables[place].assign(value)
         self._step.assign(0)
 
-    def scaled(self, loss: Any) -> Any:
+    def scaled(self, loss: Tensor) -> Tensor:
         """Returns the loss whose gradients ``apply`` takes. This code is compiled."""
         return loss
 
-    def apply(self, gradients: Sequence[Any]) -> None:
+    def apply(self, gradients: Sequence[Gradient]) -> None:
         """Apply one step with the learning rate from the schedules. This code is compiled.
 
         gradients: one for each weight, None if the loss does not depend on it.
@@ -105,12 +106,12 @@ class LocalOptimizer:
         self._inner.finish()
 
 
-def factor(schedule: Schedule, t: Any) -> Any:
+def factor(schedule: Schedule, t: Tensor) -> Tensor:
     """Returns the factor by which the schedule multiplies the learning rate at step ``t``. The
     function computes ``schedule.at(t)`` for a tensor ``t``.
     """
     after = t - schedule.warmup
-    value: Any = tf.constant(1.0)
+    value: Tensor = tf.constant(1.0)
     match schedule:
         case Cosine(over=over, floor=floor):
             cosine = tf.cos(math.pi * tf.minimum(1.0, after / over))

@@ -7,13 +7,13 @@ as in ``Trainer``.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
 import tensorflow as tf
 
 from fluffle.schemas import Tensors
+from fluffle.worker.aliases import Graph, Tensor
 from fluffle.worker.tasks.batches import batched
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.algorithms.base import Batch
@@ -53,7 +53,7 @@ class StreamingTrainer(Trainer):
         return Trained(values, int(count), metrics)
 
     @cached_property
-    def _loops(self) -> tuple[Callable[..., Any], ...]:
+    def _loops(self) -> tuple[Graph, ...]:
         """Returns four functions: begin a training, run an epoch without metrics, run an epoch with
         metrics, and end the training.
         """
@@ -61,16 +61,16 @@ class StreamingTrainer(Trainer):
             self._measured_examples("test")  # creates the metrics' variables
             optimizer, (stage,) = self._local_optimizer, self._stages
 
-        def begin(weights: list[Any], seeds: Any) -> None:
+        def begin(weights: list[Tensor], seeds: Tensor) -> None:
             self._assign(weights, seeds[1:])
             optimizer.reset()
 
-        def epoch(measured: bool) -> Callable[..., Any]:
-            def run(batches: Any) -> tuple[Any, Any]:
-                def body(_: Any, loss: Any, count: Any) -> tuple[Any, Any, Any]:
+        def epoch(measured: bool) -> Graph:
+            def run(batches: Any) -> tuple[Tensor, Tensor]:
+                def body(_: Tensor, loss: Tensor, count: Tensor) -> tuple[Tensor, Tensor, Tensor]:
                     batch = batches.get_next_as_optional()
 
-                    def train() -> tuple[Any, Any]:
+                    def train() -> tuple[Tensor, Tensor]:
                         examples = batch.get_value()
                         size = tf.shape(tf.nest.flatten(examples[1])[0])[0]
                         mean = self._step(Batch(*examples), measured, stage)
@@ -86,7 +86,7 @@ class StreamingTrainer(Trainer):
                 )
                 return loss / tf.cast(tf.maximum(count, 1), tf.float32), count
 
-            return tf.function(run, autograph=False)  # type: ignore[no-any-return]
+            return tf.function(run, autograph=False)
 
         finish = tf.function(optimizer.finish, autograph=False)
         return tf.function(begin, autograph=False), epoch(False), epoch(True), finish

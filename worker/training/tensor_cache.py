@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from typing import Any
 
 import tensorflow as tf
 
 from fluffle.schemas.sizes import MIB
 from fluffle.schemas.tensors import Array
+from fluffle.worker.aliases import Tensor
 
 #: The largest number of bytes to keep. The cache always keeps one model, even if this model is
 #: larger.
@@ -29,11 +29,11 @@ class TensorCache:
         self._lock = threading.Lock()
         #: The tensors by the ids of the arrays from which they were made. Each entry also contains
         #: these arrays, so that no other array can get the same id.
-        self._known: OrderedDict[tuple[int, ...], tuple[list[Array], list[Any]]] = OrderedDict()
+        self._known: OrderedDict[tuple[int, ...], tuple[list[Array], list[Tensor]]] = OrderedDict()
         #: The size of the kept tensors in bytes.
         self.kept_bytes = 0
 
-    def find(self, arrays: list[Array]) -> list[Any] | None:
+    def find(self, arrays: list[Array]) -> list[Tensor] | None:
         """Returns the tensors that were made from these arrays, or None if the cache does not
         have them.
         """
@@ -44,7 +44,7 @@ class TensorCache:
             self._known.move_to_end(key)
             return self._known[key][1]
 
-    def make(self, arrays: list[Array]) -> list[Any]:
+    def make(self, arrays: list[Array]) -> list[Tensor]:
         """Convert these arrays to tensors. The cache keeps the tensors only if the arrays are
         read-only.
         """

@@ -17,7 +17,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
-from typing import Any, Literal, get_args
+from typing import Literal, get_args
 
 import keras
 import numpy as np
@@ -25,6 +25,7 @@ import numpy as np
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import FROZEN, spec
 from fluffle.schemas.training import WeightsTable
+from fluffle.worker.aliases import Variable
 from fluffle.worker.training.message_size import check_fits
 from fluffle.worker.training.variables import layers_of, payload, weights_of
 
@@ -183,7 +184,7 @@ def _freeze(model: keras.Model, frozen: set[int]) -> None:
     normalisation keeps its statistics.
     """
     for layer in layers_of(model):
-        own: list[Any] = [v for v in layer.weights if id(v) in frozen]
+        own: list[Variable] = [v for v in layer.weights if id(v) in frozen]
         if layer.weights and len(own) == len(layer.weights):
             layer.trainable = False
         for v in own:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Any
 
 import tensorflow as tf
 
+from fluffle.worker.aliases import Tensor, Variable
 from fluffle.worker.training.algorithms.base import Given
 
 
@@ -16,21 +16,21 @@ class ValuesOfTurn:
     training.
     """
 
-    def __init__(self, weights: Sequence[Any]) -> None:
+    def __init__(self, weights: Sequence[Variable]) -> None:
         self._weights = weights
-        self._given: dict[str, list[Any]] = {}
+        self._given: dict[str, list[Variable]] = {}
 
     @property
-    def variables(self) -> list[Any]:
+    def variables(self) -> list[Variable]:
         """The variables that ``give`` sets."""
         return [variable for given in self._given.values() for variable in given]
 
-    def given(self, name: str) -> list[Any]:
+    def given(self, name: str) -> list[Tensor]:
         """Returns the tensors that ``Algorithm.before`` returned under this name."""
         return [variable.value() for variable in self._given[name]]
 
     @cached_property
-    def base(self) -> list[Any]:
+    def base(self) -> list[Variable]:
         """The values that the trainable weights had at the start of this training."""
         with tf.init_scope():
             return [_variable(v.value) for v in self._weights]
@@ -52,5 +52,5 @@ class ValuesOfTurn:
                 base.assign(variable.value)
 
 
-def _variable(value: Any) -> Any:
+def _variable(value: Tensor) -> Variable:
     return tf.Variable(value, trainable=False)

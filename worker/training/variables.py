@@ -17,14 +17,15 @@ import numpy as np
 
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import DTYPES, named
+from fluffle.worker.aliases import Variable
 
 
-def parameters_of(model: keras.Model) -> list[Any]:
+def parameters_of(model: keras.Model) -> list[Variable]:
     """Returns the weights that are trained, which have a floating-point dtype."""
     return [v for v in model.trainable_weights if _is_float(v)]
 
 
-def values_of(model: keras.Model) -> list[Any]:
+def values_of(model: keras.Model) -> list[Variable]:
     """Returns all weights that are not trained. Messages contain the values of these weights, never
     differences.
 
@@ -38,7 +39,7 @@ def values_of(model: keras.Model) -> list[Any]:
     return [*integers, *model.non_trainable_weights]
 
 
-def weights_of(model: keras.Model) -> dict[str, Any]:
+def weights_of(model: keras.Model) -> dict[str, Variable]:
     """Returns all weights by their names in messages. Those that are trained come first."""
     return {**named("trainable", parameters_of(model)), **named("non_trainable", values_of(model))}
 
@@ -50,7 +51,7 @@ def payload(model: keras.Model) -> Tensors:
     return found if tables is None else {**found, f"non_trainable/{len(values_of(model))}": tables}
 
 
-def generators_of(model: keras.Model) -> list[Any]:
+def generators_of(model: keras.Model) -> list[Variable]:
     """Returns the state of each random generator in the model, such as the generator of a dropout
     layer. These states are not sent.
     """
@@ -75,12 +76,12 @@ def tables_of(model: keras.Model) -> np.ndarray[Any, np.dtype[np.uint8]] | None:
     return np.frombuffer(hashlib.sha256(repr(found).encode()).digest(), np.uint8)
 
 
-def layers_of(model: keras.Model) -> Sequence[Any]:
+def layers_of(model: keras.Model) -> Sequence[keras.Layer]:
     """Returns all layers, including nested layers."""
     return list(model._flatten_layers())
 
 
-def _is_float(variable: Any) -> bool:
+def _is_float(variable: Variable) -> bool:
     return "float" in variable.dtype
 
 

@@ -35,10 +35,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import NAME, Array
+from fluffle.worker.aliases import Gradient, Nested, Tensor, Variable
+
+if TYPE_CHECKING:
+    import keras
 
 #: Named lists of arrays. The graph reads a list as ``context["name"]``.
 Given = Mapping[str, Sequence[Array]]
@@ -47,10 +51,10 @@ Given = Mapping[str, Sequence[Array]]
 class Batch(NamedTuple):
     """The examples of one training step, as tensors."""
 
-    x: Any
-    y: Any
+    x: Nested
+    y: Nested
     #: The weight of each example in the loss, if weights differ.
-    weight: Any = None
+    weight: Tensor = None
 
 
 class Phase(NamedTuple):
@@ -96,28 +100,28 @@ class Context:
     """
 
     #: The model's trainable variables.
-    weights: Sequence[Any]
+    weights: Sequence[Variable]
     #: ``loss_of(batch, predicted)``: the task's loss, including regularisation.
-    loss_of: Callable[[Batch, Any], Any]
+    loss_of: Callable[[Batch, Nested], Tensor]
     #: Returns the model's output for a batch.
-    predict: Callable[[Batch], Any]
+    predict: Callable[[Batch], Nested]
     #: Converts the inputs of a batch to the form that the model needs.
-    preprocess: Callable[[Any], Any]
+    preprocess: Callable[[Nested], Nested]
     #: Returns the values that the trainable weights had at the start of this training.
-    base_of: Callable[[], Sequence[Any]]
+    base_of: Callable[[], Sequence[Tensor]]
     #: Returns the tensors that ``Algorithm.before`` returned under a name.
-    given: Callable[[str], list[Any]]
+    given: Callable[[str], list[Tensor]]
 
     @property
-    def base(self) -> Sequence[Any]:
+    def base(self) -> Sequence[Tensor]:
         """The values that the trainable weights had at the start of this training."""
         return self.base_of()
 
-    def __getitem__(self, name: str) -> list[Any]:
+    def __getitem__(self, name: str) -> list[Tensor]:
         """Returns the tensors that ``Algorithm.before`` returned under this name."""
         return self.given(name)
 
-    def task_loss(self, batch: Batch) -> Any:
+    def task_loss(self, batch: Batch) -> Tensor:
         """Returns the loss of plain training on a batch."""
         return self.loss_of(batch, self.predict(batch))
 
@@ -157,11 +161,11 @@ class Algorithm:
         """
         return ()
 
-    def loss(self, model: Any, batch: Batch, context: Context) -> Any:
+    def loss(self, model: keras.Model, batch: Batch, context: Context) -> Tensor:
         """Returns the loss of a batch, a scalar tensor. This code is compiled."""
         return context.task_loss(batch)
 
-    def gradients(self, gradients: Sequence[Any], context: Context) -> Sequence[Any]:
+    def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Returns the gradients for the optimizer. If the loss does not depend on a weight, its
         gradient is None. This code is compiled.
         """
@@ -193,7 +197,7 @@ def check_names(after: After) -> None:
             )
 
 
-def dense(gradient: Any) -> Any:
+def dense(gradient: Gradient) -> Tensor:
     """Returns a gradient as one tensor. For an embedding, TensorFlow returns only the gradients
     of the used rows.
     """

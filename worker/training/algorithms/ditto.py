@@ -11,12 +11,12 @@ turn. v_k stays with the client. Before the client's first turn, or if v_k was l
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import model_groups
+from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
 from fluffle.worker.training.algorithms.fedprox import pulled
 
@@ -39,7 +39,7 @@ class Ditto(Algorithm):
         """Returns w, the global model. The update itself is trained without a proximal term."""
         return self._given(turn, 0.0)
 
-    def gradients(self, gradients: Sequence[Any], context: Context) -> Sequence[Any]:
+    def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Pull the personal model towards the global model: grad + lambda (v - w)."""
         (pull,) = context["pull"]
         return pulled(gradients, context.weights, context["anchor"], pull)

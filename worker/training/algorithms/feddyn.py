@@ -12,12 +12,12 @@ Before the client's first turn, or if g_k was lost, g_k is zero. alpha comes wit
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import Array, named
+from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
 from fluffle.worker.training.algorithms.fedprox import pulled
 
@@ -34,7 +34,7 @@ class FedDyn(Algorithm):
         alpha = np.asarray(turn.base["feddyn/alpha"], np.float32)
         return {"gradient": _kept(turn), "alpha": [alpha]}
 
-    def gradients(self, gradients: Sequence[Any], context: Context) -> Sequence[Any]:
+    def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Add the gradient of the additional term: grad L_k - g_k + alpha (theta - theta_base)."""
         (alpha,) = context["alpha"]
         near = pulled(gradients, context.weights, context.base, alpha)

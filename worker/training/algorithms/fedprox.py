@@ -9,8 +9,8 @@ So mu (w - w_base) is added to every gradient. w_base is the global model at the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
+from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.algorithms.base import Algorithm, Context, dense
 
 
@@ -22,14 +22,17 @@ class FedProx(Algorithm):
     def __init__(self, mu: float) -> None:
         self._mu = mu
 
-    def gradients(self, gradients: Sequence[Any], context: Context) -> Sequence[Any]:
+    def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Pull the local model towards the global model: g + mu (w - w_base)."""
         return pulled(gradients, context.weights, context.base, self._mu)
 
 
 def pulled(
-    gradients: Sequence[Any], weights: Sequence[Any], towards: Sequence[Any], mu: Any
-) -> list[Any]:
+    gradients: Sequence[Gradient],
+    weights: Sequence[Variable],
+    towards: Sequence[Tensor],
+    mu: Tensor,
+) -> list[Gradient]:
     """Returns the gradients g + mu (w - towards). If a weight has no gradient, its result
     is None.
     """

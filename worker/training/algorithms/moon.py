@@ -14,11 +14,15 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fluffle.schemas import Tensors, UserError, group
 from fluffle.schemas.tensors import named
+from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.training.algorithms.base import After, Algorithm, Batch, Context, Given, Turn
+
+if TYPE_CHECKING:
+    import keras
 
 
 class Moon(Algorithm):
@@ -38,7 +42,7 @@ class Moon(Algorithm):
         base = group("trainable", turn.base)
         return {"global": base, "previous": group("moon", turn.state or {}) or base}
 
-    def loss(self, model: Any, batch: Batch, context: Context) -> Any:
+    def loss(self, model: keras.Model, batch: Batch, context: Context) -> Tensor:
         """Returns the task's loss plus mu times the contrastive loss: l_sup + mu l_con."""
         from keras import ops
 
@@ -56,7 +60,7 @@ class Moon(Algorithm):
         """Keep the local model, which the client's next training uses as its previous model."""
         return After(keep=named("moon", group("trainable", local)))
 
-    def _seen(self, x: Any, context: Context, name: str) -> Any:
+    def _seen(self, x: Nested, context: Context, name: str) -> Tensor:
         """Returns another model's representation of the inputs."""
         from keras import ops
 
@@ -99,11 +103,11 @@ def _outside_the_graph() -> AbstractContextManager[None]:
     return tf.init_scope()  # type: ignore[no-any-return]
 
 
-def _cosine(a: Any, b: Any) -> Any:
+def _cosine(a: Tensor, b: Tensor) -> Tensor:
     """Returns the cosine of each example's two representations, shape (examples,)."""
     from keras import ops
 
-    def normal(z: Any) -> Any:
+    def normal(z: Tensor) -> Tensor:
         flat = ops.reshape(z, (ops.shape(z)[0], -1))
         square = ops.sum(ops.square(flat), axis=1, keepdims=True)
         return flat * ops.rsqrt(ops.maximum(square, 1e-12))

@@ -15,12 +15,12 @@ client used zero, it would add its c_i to c a second time with its next message.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import Array, named
+from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn, dense
 
 
@@ -38,7 +38,7 @@ class Scaffold(Algorithm):
         c, own = _variates(turn)
         return {"correction": [np.subtract(a, b) for a, b in zip(c, own, strict=True)]}
 
-    def gradients(self, gradients: Sequence[Any], context: Context) -> Sequence[Any]:
+    def gradients(self, gradients: Sequence[Gradient], context: Context) -> Sequence[Gradient]:
         """Correct the gradients: g_i(y) - c_i + c (equation 3)."""
         return [
             None if g is None else dense(g) + correction
