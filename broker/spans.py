@@ -97,10 +97,10 @@ class Recording(Tracing):
         return RecordedSpan(self._tracer, begun)
 
     def sender_of(self, headers: Mapping[str, Any]) -> Span:
-        told = headers.get(TRACEPARENT)
-        if not isinstance(told, str):
+        parent = headers.get(TRACEPARENT)
+        if not isinstance(parent, str):
             return NOTHING
-        sender = trace.get_current_span(_W3C.extract({TRACEPARENT: told}, Context()))
+        sender = trace.get_current_span(_W3C.extract({TRACEPARENT: parent}, Context()))
         if not sender.get_span_context().is_valid:
             return NOTHING
         return RecordedSpan(self._tracer, sender)
@@ -128,23 +128,23 @@ class _FirstTrouble(logging.Handler):
 @contextmanager
 def recording(service: str, instance: str) -> Iterator[Tracing]:
     """Inside this context, spans go to the collector that is set in OpenTelemetry's variables."""
-    theirs, told = logging.getLogger("opentelemetry"), _FirstTrouble()
+    theirs, trouble = logging.getLogger("opentelemetry"), _FirstTrouble()
     before, theirs.propagate = theirs.propagate, False
-    theirs.addHandler(told)
+    theirs.addHandler(trouble)
 
     def restore() -> None:
-        theirs.removeHandler(told)
+        theirs.removeHandler(trouble)
         theirs.propagate = before
 
     try:
         provider = TracerProvider(resource=_resource(service, instance), shutdown_on_exit=False)
         provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
-        if told.first:
-            raise ValueError(told.first)
+        if trouble.first:
+            raise ValueError(trouble.first)
     except (ValueError, OSError) as error:
         restore()
         raise UserError(f"OpenTelemetry's variables (OTEL_…) are invalid: {error}") from error
-    told.works = True
+    trouble.works = True
     try:
         yield Recording(provider.get_tracer("fluffle", version("fluffle")))
     finally:

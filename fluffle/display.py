@@ -241,8 +241,8 @@ def _privacy(found: dict[str, Any] | None) -> list[tuple[str, str]]:
     """Returns epsilon as text, with the conditions under which it is valid."""
     if found is None or found["epsilon"] is None:
         return []
-    told = f"epsilon {found['epsilon']:.3g}, delta {found['delta']:g}: {found['adjacency']}"
-    return [("privacy", told), *(("", f"caveat: {caveat}") for caveat in found["caveats"])]
+    loss = f"epsilon {found['epsilon']:.3g}, delta {found['delta']:g}: {found['adjacency']}"
+    return [("privacy", loss), *(("", f"caveat: {caveat}") for caveat in found["caveats"])]
 
 
 def _percent(value: float | None) -> str:

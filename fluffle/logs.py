@@ -117,8 +117,8 @@ class Lines(logging.Handler):
 
     def _tell_held_back(self, now: float) -> None:
         if text := self._limit.held_back(now):
-            told = {"name": __name__, "levelname": "WARNING", "levelno": logging.WARNING}
-            self.write(self.format(logging.makeLogRecord({**told, "msg": text})))
+            fields = {"name": __name__, "levelname": "WARNING", "levelno": logging.WARNING}
+            self.write(self.format(logging.makeLogRecord({**fields, "msg": text})))
 
 
 def are_installed() -> bool:
@@ -234,8 +234,8 @@ def last_line(text: str) -> str:
     """Returns the line with which a failed command ends, in the format of the log."""
     if os.environ.get(FORMAT) != "json":
         return f"fluffle: {text}"
-    told = {"name": "fluffle", "levelname": "ERROR", "levelno": logging.ERROR, "msg": text}
-    return Json().format(logging.makeLogRecord(told))
+    fields = {"name": "fluffle", "levelname": "ERROR", "levelno": logging.ERROR, "msg": text}
+    return Json().format(logging.makeLogRecord(fields))
 
 
 def to_stderr(line: str) -> None:

@@ -188,14 +188,14 @@ def text_of(sections: Iterable[Section]) -> str:
     """Returns these keys as TOML, each below a comment with its meaning. If a key appears in
     several sections with the same meaning, the comment is not repeated.
     """
-    parts, told = [], set[tuple[str, str]]()
+    parts, explained = [], set[tuple[str, str]]()
     for section in sections:
         first = section.title if section.title == f"[{section.table}]" else f"# {section.title}"
         lines = [first, *_comment(section.meaning)]
         for key in section.keys:
-            if (key.name, key.meaning) not in told:
+            if (key.name, key.meaning) not in explained:
                 lines += ["", *_comment(f"{key.meaning} ({key.type})")]
-            told.add((key.name, key.meaning))
+            explained.add((key.name, key.meaning))
             if key.default in ("", REQUIRED):
                 lines.append(f"# {key.name} = …" + f"  {key.default}".rstrip())
             else:

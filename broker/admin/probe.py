@@ -66,15 +66,15 @@ def _try_size(session: Session, names: Topology, seen: Probe, size: int) -> Prob
     if seen.largest_message is not None:
         return replace(seen, takes_asked=size <= seen.largest_message)
     try:
-        told = session.ask(_publish(names.submit, bytes(size)), last=True)
+        refusal = session.ask(_publish(names.submit, bytes(size)), last=True)
     except NoAnswer:
         return seen
-    limit = _limit_in(told)
+    limit = _limit_in(refusal)
     return replace(seen, takes_asked=limit is None, largest_message=limit)
 
 
-def _limit_in(told: str | None) -> int | None:
-    limit = re.search(r"max size (\d+)", told or "")
+def _limit_in(refusal: str | None) -> int | None:
+    limit = re.search(r"max size (\d+)", refusal or "")
     return int(limit[1]) if limit else None
 
 
@@ -101,9 +101,9 @@ def _look(session: Session, names: Topology) -> Probe:
     largest, takes_large = None, False
     if exists and (submits or leads):
         large = _publish(names.submit if submits else names.assign, bytes(COMMON_LIMIT + 1))
-        told = ask(large)
-        takes_large = told is None
-        largest = _limit_in(told)
+        refusal = ask(large)
+        takes_large = refusal is None
+        largest = _limit_in(refusal)
     return Probe(
         where=session.where,
         user=user,

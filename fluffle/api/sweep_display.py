@@ -73,7 +73,7 @@ class SweepDisplay:
                 self._folder,
             )
 
-    def told(self, cell: Cell, how: str) -> None:
+    def show_end(self, cell: Cell, how: str) -> None:
         """Show that a run has ended."""
         if (key := _key(cell)) in self._ended:
             return
@@ -93,7 +93,7 @@ class SweepDisplay:
         behind, here, ahead = self._plan.stage(self._folder)
         for cell in here:
             if _key(cell) not in self._ended and has_ended(self._folder, cell):
-                self.told(cell, status_of(self._folder / cell.folder))
+                self.show_end(cell, status_of(self._folder / cell.folder))
         ended = sum(_key(cell) in self._ended for cell in here)
         total = behind + len(here) + ahead
         self._progress.update(self._task, completed=behind + ended, total=total)

@@ -51,7 +51,7 @@ def work(
     folder: Path,
     plan: SweepPlan,
     slots: int,
-    told: Callable[[Cell, str], None] = lambda cell, how: None,
+    on_end: Callable[[Cell, str], None] = lambda cell, how: None,
     decided: Callable[[], None] = lambda: None,
     until: float = math.inf,
 ) -> bool:
@@ -59,12 +59,12 @@ def work(
 
     A run that fails writes the reason to its folder, and the sweep continues.
 
-    told: a function that is called for each run that ends in this process.
+    on_end: a function that is called for each run that ends in this process.
     decided: a function that is called when a rung of a halving is complete.
     until: the Unix time after which no run starts.
     Raises: UserError if successive halving cannot rank the settings.
     """
-    worker = _Worker(folder, plan, slots, told, until)
+    worker = _Worker(folder, plan, slots, on_end, until)
     ladder = plan.ladder(folder)
     if ladder is None:
         worker.work(plan.cells)
@@ -80,7 +80,7 @@ class _Worker:
     folder: Path
     plan: SweepPlan
     slots: int
-    told: Callable[[Cell, str], None]
+    on_end: Callable[[Cell, str], None]
     until: float
     #: Whether Ctrl-C stopped the work.
     stopped: bool = False
@@ -126,7 +126,7 @@ class _Worker:
                     (place / FAILED).write_text(f"{summary['detail']}\n", encoding="utf-8")
                 elif self.plan.halving is not None:
                     score(self.folder / cell.folder)  # if there is no score, end the sweep now
-                self.told(cell, str(summary["status"]))
+                self.on_end(cell, str(summary["status"]))
 
     def _run(self, cell: Cell) -> dict[str, Any]:
         from fluffle.aggregator.run_context import RunContext
@@ -235,7 +235,7 @@ def main() -> None:
         try:
             stopped = work(
                 *(folder, load_plan(folder), 1),
-                told=lambda cell, how: print(json.dumps([cell.folder, how]), flush=True),
+                on_end=lambda cell, how: print(json.dumps([cell.folder, how]), flush=True),
                 until=until,
             )
         except UserError as error:

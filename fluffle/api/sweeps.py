@@ -272,7 +272,7 @@ def sweep(
             if jobs > 1:
                 stopped = work_in_processes(folder, jobs, display.look, until)
             else:
-                stopped = work(folder, made.plan, slots, display.told, look_now, until)
+                stopped = work(folder, made.plan, slots, display.show_end, look_now, until)
         except KeyboardInterrupt:
             stopped = True
     made.write_tables(target)

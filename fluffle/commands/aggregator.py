@@ -54,7 +54,7 @@ def aggregator(
     from fluffle.aggregator.strategies.registry import make_strategy
     from fluffle.broker.rabbitmq.broker import HEARTBEAT_S
     from fluffle.broker.tracing import traced
-    from fluffle.commands.service import connect, may_leave_early, metrics_at, wait_to_be_told
+    from fluffle.commands.service import connect, may_leave_early, metrics_at, wait_for_signal
     from fluffle.commands.summary import STOPPED, exit_as, print_json
     from fluffle.device_files import check_travels
     from fluffle.experiment_file import load_experiment
@@ -114,7 +114,7 @@ def aggregator(
             with stopping(service.stop), tracked(service, followed):
                 outcome = service.run()
             if stay and outcome != "stopped":
-                wait_to_be_told(outcome)
+                wait_for_signal(outcome)
         finally:
             port.close()
             if replica is not None:

@@ -59,8 +59,8 @@ def run(
 
     if of_task := with_folder(file):
         name, code = of_task
-        told = [f"task.name={name}", *(settings or [])]
-        experiment = load_experiment(None, told, os.environ)
+        with_task = [f"task.name={name}", *(settings or [])]
+        experiment = load_experiment(None, with_task, os.environ)
     else:
         given_file, file = file, experiment_file(file)
         code = code_folder(given_file, file)

@@ -75,12 +75,12 @@ def may_leave_early(code: int = 0) -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(code))
 
 
-def wait_to_be_told(outcome: str) -> None:
+def wait_for_signal(outcome: str) -> None:
     """Wait for SIGTERM or Ctrl-C, because some supervisors restart every process that ends."""
-    told = threading.Event()
+    stopped = threading.Event()
     _log.info("The run is %s. Waiting for SIGTERM or Ctrl-C.", outcome)
-    with stopping(told.set):
-        while not told.wait(1.0):
+    with stopping(stopped.set):
+        while not stopped.wait(1.0):
             pass
 
 

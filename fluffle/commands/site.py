@@ -301,17 +301,17 @@ def leave(folder: Folder) -> None:
     site = SiteFolder.read(folder)
     lock = FileLock(folder / ".lock")
     deadline = time.monotonic() + _LEAVE_S
-    told = False
+    signalled = False
     while time.monotonic() < deadline:
         try:
             with lock.acquire(timeout=0.5):
-                typer.echo(f"{site.name} has left" if told else f"{site.name} had not joined")
+                typer.echo(f"{site.name} has left" if signalled else f"{site.name} had not joined")
                 return
         except Timeout:
-            if not told:  # a site that is starting or ending has no pid there
+            if not signalled:  # a site that is starting or ending has no pid there
                 with suppress(FileNotFoundError, ValueError, ProcessLookupError):
                     os.kill(int((folder / "pid").read_text()), signal.SIGTERM)
-                    told = True
+                    signalled = True
         except OSError as error:
             raise UserError(f"Cannot stop {site.name}: {error.strerror}") from None
     raise UserError(f"{site.name} did not stop within {_LEAVE_S:.0f} s.")

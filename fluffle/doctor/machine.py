@@ -44,7 +44,7 @@ def find_python() -> Finding:
 
 def find_backend() -> Finding:
     """Returns the versions of Keras and its backend, without a slow import."""
-    told = os.environ.get("KERAS_BACKEND") or _keras_file() or "tensorflow"
+    chosen = os.environ.get("KERAS_BACKEND") or _keras_file() or "tensorflow"
     facts = {"backend": "tensorflow", "keras": _version("keras")}
     missing = [m for m in ("tensorflow", "keras") if importlib.util.find_spec(m) is None]
     if missing:
@@ -56,9 +56,10 @@ def find_backend() -> Finding:
         return Finding("backend", "lack", found, get, facts)
     facts["tensorflow"] = _version("tensorflow", "tensorflow-cpu", "tensorflow-intel")
     found = f"TensorFlow {facts['tensorflow']}, Keras {facts['keras']}"
-    if told != "tensorflow":
+    if chosen != "tensorflow":
         found += (
-            f"; KERAS_BACKEND or keras.json selects {told}, but clients still train with TensorFlow"
+            f"; KERAS_BACKEND or keras.json selects {chosen}, but clients still train with "
+            "TensorFlow"
         )
     return Finding("backend", "ok", found, facts=facts)
 
@@ -83,8 +84,8 @@ def find_gpu() -> Finding:
             counted = _output(sys.executable, "-c", script, timeout_s=_IMPORT_S)
             seen[engine] = int(counted) if counted.isdigit() else 0
     facts = {"cards": cards, "usable": max(seen.values(), default=0)}
-    told = ", ".join(f"{engine} can use {count or 'none'}" for engine, count in seen.items())
-    found = f"{'; '.join(cards)}; {told or 'no engine is installed'}"
+    usable = ", ".join(f"{engine} can use {count or 'none'}" for engine, count in seen.items())
+    found = f"{'; '.join(cards)}; {usable or 'no engine is installed'}"
     remedy = (
         "pip install 'fluffle[gpu]', or jax[cuda12] for the JAX engine. Both packages include "
         "CUDA; the driver must be recent enough."

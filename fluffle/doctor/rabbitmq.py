@@ -52,8 +52,8 @@ def find_server() -> Finding:
         return Finding("rabbitmq", "lack", found, get, {"scripts": None, "version": None})
     script = (scripts / "rabbitmq-server").resolve()  # Homebrew: …/rabbitmq/4.0.5/sbin/…
     paths = [str(script), *map(str, scripts.parent.glob("lib/rabbitmq_server-*"))]
-    told = (re.search(r"rabbitmq(?:_server-|/)(\d[\w.]*)", path) for path in paths)
-    version = next((match[1] for match in told if match), None)
+    matches = (re.search(r"rabbitmq(?:_server-|/)(\d[\w.]*)", path) for path in paths)
+    version = next((match[1] for match in matches if match), None)
     found = f"server {version or 'of unknown version'} in {scripts}; --broker local works"
     facts = {"scripts": str(scripts), "version": version}
     return Finding("rabbitmq", "ok", found, facts=facts)

@@ -200,8 +200,10 @@ class Components(Started):
         of_server = _measured(self.strategy.evaluate(number, parameters))
         results: list[Any] = []
         failures: list[BaseException] = []
-        for proxy, told in self.strategy.configure_evaluate(number, parameters, self._clients):
-            instruction = EvaluateIns(told.parameters, told.config)
+        for proxy, configured in self.strategy.configure_evaluate(
+            number, parameters, self._clients
+        ):
+            instruction = EvaluateIns(configured.parameters, configured.config)
             content = legacy.evaluateins_to_recorddict(instruction, keep_input=True)
             node = node_of(proxy.cid)
             reply = ask(Message(content, dst_node_id=node, message_type="evaluate"), proxy.cid)

@@ -71,24 +71,24 @@ def staleness(runs: list[RunData]) -> Figure:
 
 def confusion(runs: list[RunData]) -> Figure:
     """Plots the classes that were predicted for each true class, with a panel for each run."""
-    told = [(run.label, run.confusion) for run in runs if run.confusion is not None]
+    matrices = [(run.label, run.confusion) for run in runs if run.confusion is not None]
     if not any(np.isfinite(run.evaluations.decisive).any() for run in runs):
         raise Empty("")  # the runs do not measure an accuracy
-    if not told:
+    if not matrices:
         raise Empty(
             "there is no confusion.json. To create this file, run fluffle export DIR on a machine "
             "with TensorFlow"
         )
-    columns = min(2, len(told))
-    rows = -(-len(told) // columns)
+    columns = min(2, len(matrices))
+    rows = -(-len(matrices) // columns)
     size = (WIDTH if columns == 2 else COLUMN), 3.2 * rows
     figure = Figure(figsize=size, layout="constrained")
     panels = figure.subplots(rows, columns, squeeze=False).ravel()
-    for axes, (label, counts) in zip(panels, told, strict=False):
+    for axes, (label, counts) in zip(panels, matrices, strict=False):
         _panel(axes, counts)
         if len(runs) > 1:
             axes.set_title(label)
-    for axes in panels[len(told) :]:
+    for axes in panels[len(matrices) :]:
         axes.set_axis_off()
     return figure
 
@@ -112,21 +112,21 @@ def _panel(axes: Axes, counts: Ints) -> None:
 
 def privacy(runs: list[RunData]) -> Figure:
     """Plots epsilon as a curve over the number of counted updates."""
-    told = [(index, run) for index, run in enumerate(runs) if len(run.epsilon)]
-    if not told:
+    private = [(index, run) for index, run in enumerate(runs) if len(run.epsilon)]
+    if not private:
         raise Empty  # most runs have no [privacy], so the page does not mention it
     figure = Figure(figsize=(COLUMN, 2.1), layout="constrained")
     axes = figure.subplots()
-    for index, run in told:
+    for index, run in private:
         axes.step(run.versions.updates, run.epsilon, where="post", label=run.label, **line(index))
     axes.set_xlabel("updates counted")
-    deltas = {run.privacy["delta"] for _, run in told if run.privacy}
+    deltas = {run.privacy["delta"] for _, run in private if run.privacy}
     axes.set_ylabel("epsilon" + (f" (delta = {deltas.pop():g})" if len(deltas) == 1 else ""))
     axes.set_xlim(left=0)
     axes.set_ylim(bottom=0)
     axes.xaxis.set_major_formatter(PLAIN)
     if len(runs) > 1:
-        legend_above(figure, [run.label for _, run in told], list(axes.lines))
+        legend_above(figure, [run.label for _, run in private], list(axes.lines))
     return figure
 
 

@@ -307,6 +307,6 @@ def _in_vain(series: Series) -> str:
     messages: Counter[str] = Counter()
     for one in others:
         messages.update({name: traffic.messages for name, traffic in one.items()})
-    told = ", ".join(f"{n:,} {name.replace('_', ' ')}" for name, n in messages.most_common(3))
+    most = ", ".join(f"{n:,} {name.replace('_', ' ')}" for name, n in messages.most_common(3))
     all_of = "" if len(others) == 1 else ", all seeds together"
-    return f"{_spread([_sent(one) for one in others], _sizes)} ({told}{all_of})"
+    return f"{_spread([_sent(one) for one in others], _sizes)} ({most}{all_of})"

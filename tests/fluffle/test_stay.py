@@ -6,7 +6,7 @@ import os
 import signal
 import threading
 
-from fluffle.commands.service import wait_to_be_told
+from fluffle.commands.service import wait_for_signal
 
 
 def test_who_stays_leaves_when_told_to(said: list[str]) -> None:
@@ -14,7 +14,7 @@ def test_who_stays_leaves_when_told_to(said: list[str]) -> None:
     timer = threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM))
     timer.start()
     # When its run is over
-    wait_to_be_told("finished")
+    wait_for_signal("finished")
     # Then it has waited, said so, and the signal means again what it meant
     timer.join()
     assert said == ["The run is finished. Waiting for SIGTERM or Ctrl-C."]
