@@ -8,6 +8,7 @@
     ca.pem             the trusted certificate authority, if the invitation contained one
     signing.key        signs updates in secure aggregation; created by ``fluffle site check``
     audit.jsonl        what the site received and sent (``fluffle.worker.site.audit``)
+    clients/           the state that the site keeps between trainings, such as personal layers
 
 An invitation is one JSON file from the coordinator. An invitation with a password must be sent over
 a secure channel. If the invitation has no password, the site creates its own key.

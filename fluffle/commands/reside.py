@@ -32,6 +32,8 @@ class SiteOptions:
     federation: str
     task: str | None
     data: Path | None
+    #: The folder for the state that the site keeps between two trainings, such as personal layers.
+    state: Path
     #: The address and port at which the site serves its metrics. Port None: it serves none.
     metrics: tuple[str, int | None]
     stay: bool = False
@@ -56,16 +58,11 @@ class SiteOptions:
             )
 
 
-def reside(
-    site: SiteOptions,
-    gated: Callable[[RabbitMQWorkerPort], Gate],
-    states: ClientStates | None = None,
-) -> None:
+def reside(site: SiteOptions, gated: Callable[[RabbitMQWorkerPort], Gate]) -> None:
     """Take part in runs until they end, or a signal arrives. Raises: UserError.
 
     gated: a function that puts the site's ``Gate`` between the site and its connection to the
         broker.
-    states: as for ``ResidentService``.
     """
     options.use_task(site.task, site.data, 1)
     broker = connect(site.url, site.federation, site.client, site.connect_timeout)
@@ -80,7 +77,7 @@ def reside(
             gate,
             site.client,
             stay=site.stay,
-            states=states,
+            states=ClientStates(site.state, memory_bytes=0),
             on_model=metrics.on_model,
             on_turn=metrics.on_turn,
         )

@@ -319,6 +319,7 @@ def leave(folder: Folder) -> None:
 
 def _join(joined: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> None:
     from fluffle.commands.reside import SiteOptions, reside
+    from fluffle.worker.services.client_state import STATES
     from fluffle.worker.site.audit import AuditLog
     from fluffle.worker.site.gate import Gate
     from fluffle.worker.site.policy import SitePolicy
@@ -329,6 +330,7 @@ def _join(joined: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> No
         federation=joined.federation,
         task=joined.task,
         data=Path(joined.data) if joined.data else None,
+        state=joined.folder / STATES,
         metrics=metrics,
         stay=stay,
     )

@@ -64,6 +64,8 @@ def worker(
     connect_timeout: When the worker starts, it tries to connect for this many seconds. Default: 30
     seconds; for a site, there is no limit.
     """
+    from fluffle.worker.services.client_state import ClientStates, state_folder
+
     if lanes and slots > 1:
         raise UserError(
             "--lanes already sets how many clients train at the same time. Remove --slots."
@@ -95,18 +97,18 @@ def worker(
             federation=federation,
             task=task,
             data=data,
+            state=state or state_folder(),
             metrics=(metrics_address, metrics_port),
             stay=stay,
             connect_timeout=connect_timeout,
             parent=parent,
         )
-        _reside(site, helper_key, signing_key, journal, state)
+        _reside(site, helper_key, signing_key, journal)
         return
     from fluffle.broker.tracing import OFF, traced
     from fluffle.commands.reside import import_keras_ahead
     from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
     from fluffle.metrics import WorkerMetrics
-    from fluffle.worker.services.client_state import ClientStates, state_folder
     from fluffle.worker.services.journal import Journal
     from fluffle.worker.services.shutdown import Shutdown
     from fluffle.worker.services.slot import SlotContext
@@ -154,16 +156,11 @@ def worker(
 
 
 def _reside(
-    site: SiteOptions,
-    helper_key: str,
-    signing_key: Path | None,
-    journal: Path | None,
-    state: Path | None,
+    site: SiteOptions, helper_key: str, signing_key: Path | None, journal: Path | None
 ) -> None:
     """Take part as a site without a policy file. Raises: UserError."""
     from fluffle.broker.tracing import wanted
     from fluffle.commands.reside import reside
-    from fluffle.worker.services.client_state import ClientStates, state_folder
     from fluffle.worker.services.journal import Journal
     from fluffle.worker.site.gate import Gate
     from fluffle.worker.site.policy import Helper, OpenPolicy
@@ -177,8 +174,8 @@ def _reside(
     key = None if signing_key is None else _signing_key(signing_key)
     if wanted(os.environ):
         _log.info("This site writes no traces. Traces show turns, and sites do not get turns.")
-    kept, states = Journal(journal), ClientStates(state or state_folder(), memory_bytes=0)
-    reside(site, lambda port: Gate(port, policy, signing_key=key, journal=kept), states)
+    kept = Journal(journal)
+    reside(site, lambda port: Gate(port, policy, signing_key=key, journal=kept))
 
 
 def _signing_key(file: Path) -> bytes:

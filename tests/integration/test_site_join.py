@@ -9,6 +9,8 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 
+from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.site_states import SiteStates
 from fluffle.worker.site import audit
 from tests.fluffle.test_site import TASK, says
 from tests.integration.processes import Start, verified
@@ -25,6 +27,8 @@ name = "means.py:Means"
 clients = 0
 [participation]
 residents = ["lab-1"]
+[training]
+keep_state = true
 [aggregation]
 quorum = 1
 [evaluation]
@@ -33,6 +37,8 @@ every_updates = 0
 kind = "clip"
 norm = 1.0
 """
+#: The task, with a state that counts the site's trainings.
+COUNTING = TASK.replace(", None\n", ', {"turns": (state or {"turns": 0})["turns"] + 1}\n')
 
 
 def test_a_site_joins_by_its_invitation_and_its_log_has_what_left(
@@ -41,7 +47,7 @@ def test_a_site_joins_by_its_invitation_and_its_log_has_what_left(
     # Given a broker, its users, and a task with data
     file, out, passwords = (tmp_path / name for name in ("run.toml", "out", "passwords"))
     file.write_text(EXPERIMENT)
-    (tmp_path / "means.py").write_text(TASK)
+    (tmp_path / "means.py").write_text(COUNTING)
     np.save(tmp_path / "rows.npy", np.arange(30.0).reshape(10, 3))
     who = urlsplit(server.url).netloc.rpartition("@")[0]
     api = ["--api", server.management_url.replace("://", f"://{who}@")]
@@ -78,10 +84,13 @@ def test_a_site_joins_by_its_invitation_and_its_log_has_what_left(
     assert evaluator.wait() == 0, evaluator.output
     verified(start, out)
     # And what the ledger has of it is what its log says has left
-    shown = json.loads(says("status", out, "--json"))["run"]["sites"]
-    (one,) = shown
+    shown = json.loads(says("status", out, "--json"))["run"]
+    (one,) = shown["sites"]
     sent = [e for e in audit.read(folder / "audit.jsonl") if e["what"] == "sending"]
     assert one["counted"] == 4
     assert len(sent) >= 4
     assert not [e for e in audit.read(folder / "audit.jsonl") if e["what"] == "withheld"]
     says("audit", "verify", folder / "audit.jsonl")
+    # And after a restart, the site would find the state of its last training in its folder
+    kept = SiteStates(ClientStates(folder / "clients"), shown["run_id"], "lab-1").load((5, 0))
+    assert [int(turns) for turns in (kept or {}).values()] == [4]
