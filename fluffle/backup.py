@@ -9,16 +9,15 @@ find a problem and the run did not change during the copy, the problem is in the
 from __future__ import annotations
 
 import shutil
-import sqlite3
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 
 from fluffle.aggregator.glimpses import LIVE
 from fluffle.aggregator.ledger.disk import cannot_write
+from fluffle.aggregator.ledger.duplicate import copy_ledger
 from fluffle.aggregator.ledger.leftovers import newer_models
 from fluffle.aggregator.ledger.reader import LEDGER
-from fluffle.aggregator.ledger.seal import SEAL, seal
+from fluffle.aggregator.ledger.seal import SEAL
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.verify import verify
 from fluffle.schemas import UserError
@@ -28,9 +27,6 @@ TRIES = 5
 #: Names that are not copied as files. The ledger is copied by SQLite. The other files are useless
 #: in a copy: a private RabbitMQ node's data, locks, logs, and SQLite's side files.
 _LEFT_OUT = ("rabbitmq", "logs", ".lock", LIVE, LEDGER, f"{LEDGER}-wal", f"{LEDGER}-shm", SEAL)
-
-#: SQLite's errors when it cannot write the copy. The run's own ledger is only read.
-_NOT_WRITTEN = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
 
 
 def back_up(folder: Path, to: Path, between: Callable[[], None] = lambda: None) -> int:
@@ -51,7 +47,7 @@ def back_up(folder: Path, to: Path, between: Callable[[], None] = lambda: None) 
         for _ in range(TRIES):
             shutil.rmtree(part, ignore_errors=True)
             part.mkdir(parents=True)
-            _copy_ledger(folder, part)
+            copy_ledger(folder, part, shown=to)
             between()
             _copy_files(folder, part)
             version, problems = _checked(part)
@@ -66,26 +62,12 @@ def back_up(folder: Path, to: Path, between: Callable[[], None] = lambda: None) 
                 )
     except OSError as error:
         raise cannot_write(to, error) from error
-    except sqlite3.OperationalError as error:
-        if error.sqlite_errorcode not in _NOT_WRITTEN:
-            raise
-        raise cannot_write(to, error) from error
     finally:
         shutil.rmtree(part, ignore_errors=True)
     raise UserError(
         f"The run in {folder} makes versions faster than they can be copied. Increase "
         "aggregation.keep_versions, or stop the aggregator during the copy."
     )
-
-
-def _copy_ledger(folder: Path, to: Path) -> None:
-    source = f"{(folder / LEDGER).absolute().as_uri()}?mode=ro"
-    with (
-        closing(sqlite3.connect(source, uri=True, timeout=30)) as there,
-        closing(sqlite3.connect(to / LEDGER)) as here,
-    ):
-        there.backup(here)
-    seal(to / LEDGER)
 
 
 def _copy_files(folder: Path, to: Path) -> None:

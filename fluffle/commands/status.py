@@ -63,13 +63,13 @@ def status(
 
 def of_folder(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger. Raises: UserError."""
-    from fluffle.aggregator.ledger.view import facts, opened, status_of
+    from fluffle.aggregator.ledger.view import facts, opened
     from fluffle.live.reading import glimpse_in
     from fluffle.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
 
     with opened(folder) as ledger:
         now, best = facts(ledger), ledger.best()
-    status = status_of(folder, now.status)
+    status = now.status
     live = glimpse_in(folder, now.run_id) if status == "running" else None
     free = shutil.disk_usage(folder).free
     return {

@@ -219,9 +219,11 @@ def _evaluations(ledger: LedgerReader) -> Evaluations:
 
 
 def _updates(ledger: LedgerReader) -> UpdateArrays:
-    names = ("client", "worker", "base_version", "staleness", "slot_s", "COALESCE(version, -1)")
+    names = ("client", "worker", "base_version", "staleness", "slot_s", "version")
     kinds = (np.str_, np.str_, np.int64, np.int64, float, np.int64)
-    return UpdateArrays(*_columns(updates(ledger, names, "turn"), kinds))
+    found = updates(ledger, names, "turn")
+    rows = [(*row, -1 if version is None else version) for *row, version in found]
+    return UpdateArrays(*_columns(rows, kinds))
 
 
 def _columns(rows: Sequence[Sequence[Any]], kinds: Sequence[type]) -> Iterator[NDArray[Any]]:
