@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import os
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 from fluffle.schemas import Experiment, UserError
+
+if TYPE_CHECKING:
+    from fluffle.broker import Broker
+
+_log = logging.getLogger(__name__)
 
 CLOCKS = ("real", "virtual")
 
@@ -55,3 +64,30 @@ class Placement:
         if clock == "real":  # JAX trains ``lanes`` clients in one step; each needs a slot
             slots = max(slots, experiment.training.lanes or 1)
         return replace(self, slots=slots)
+
+    def connect(self, experiment: Experiment, node: Path, stack: ExitStack) -> tuple[Broker, str]:
+        """Returns the broker and its URL ("" if embedded). Raises: UserError.
+
+        For ``local``, starts a private node in the folder ``node``, which is inside the run folder.
+        ``stack`` stops this node.
+        """
+        if self.url == "embedded":
+            from fluffle.broker.embedded import EmbeddedBroker
+
+            return EmbeddedBroker(), ""
+        from fluffle.broker.rabbitmq.broker import RabbitMQBroker
+
+        url = self.url
+        if url == "local":
+            from fluffle.aggregator.ledger.disk import cannot_write
+            from fluffle.broker.admin import consumer_timeout
+            from fluffle.broker.admin.node import Node
+
+            _log.info("Starting a private RabbitMQ node …")
+            timeout = consumer_timeout.setting(consumer_timeout.needed_s(experiment))
+            try:
+                private = Node(node, settings={"consumer_timeout": timeout})
+            except OSError as error:
+                raise cannot_write(node.parent, error) from error
+            url = stack.enter_context(private).url
+        return RabbitMQBroker(url, self.federation, connect_timeout_s=self.connect_timeout_s), url

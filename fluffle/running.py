@@ -11,14 +11,12 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.disk import cannot_write, is_of_the_disk
 from fluffle.aggregator.ledger.summary import SUMMARY, kept_summary
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
-from fluffle.broker import AggregatorPort, Broker
 from fluffle.device_files import check_travels
 from fluffle.display import Display
 from fluffle.export import save_models
@@ -27,7 +25,6 @@ from fluffle.memory import MemoryWatch
 from fluffle.placement import Placement
 from fluffle.plugins.registry import FOLDER, restored
 from fluffle.run_folders import NODE, locked, read_summary
-from fluffle.schemas import Experiment
 from fluffle.signals import stopping
 from fluffle.tracking import Tracker, tracked
 from fluffle.worker.services.client_state import MEMORY_BYTES, STATES, ClientStates
@@ -107,12 +104,14 @@ def _with_workers(
     experiment, folder = run.experiment, run.folder
     if placement.url != "embedded":
         check_travels(experiment)
-    broker, amqp = _broker(placement, folder, experiment, stack)
+    broker, amqp = placement.connect(experiment, folder / NODE, stack)
     port = broker.aggregator(folder)
     stack.callback(port.close)
     helper = None
     if amqp == placement.url:
-        say_of_timeouts(experiment, port)
+        from fluffle.broker.admin.consumer_timeout import warn_if_too_short
+
+        warn_if_too_short(experiment, port)
         check_helper_key(experiment)
     elif helper := own_helper(experiment, broker, folder):
         stack.enter_context(working(helper))
@@ -193,38 +192,3 @@ def _drive(
             group.stop()
     if failure:
         raise failure[0]
-
-
-def _broker(
-    placement: Placement, folder: Path, experiment: Experiment, stack: ExitStack
-) -> tuple[Broker, str]:
-    """Returns the broker and its URL ("" if embedded). For ``local``, starts a private node."""
-    if placement.url == "embedded":
-        from fluffle.broker.embedded import EmbeddedBroker
-
-        return EmbeddedBroker(), ""
-    from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-
-    url = placement.url
-    if url == "local":
-        from fluffle.broker.admin import consumer_timeout
-        from fluffle.broker.admin.node import Node
-
-        _log.info("Starting a private RabbitMQ node …")
-        timeout = consumer_timeout.setting(consumer_timeout.needed_s(experiment))
-        try:
-            node = Node(folder / NODE, settings={"consumer_timeout": timeout})
-        except OSError as error:
-            raise cannot_write(folder, error) from error
-        url = stack.enter_context(node).url
-    timeout_s = placement.connect_timeout_s
-    return RabbitMQBroker(url, placement.federation, connect_timeout_s=timeout_s), url
-
-
-def say_of_timeouts(experiment: Experiment, port: AggregatorPort) -> None:
-    """Warn if RabbitMQ's ``consumer_timeout`` is too short for this experiment's acks."""
-    from fluffle.broker.admin.consumer_timeout import too_short
-    from fluffle.broker.rabbitmq.port import Port
-
-    if isinstance(port, Port) and (warning := too_short(experiment, port.server_version)):
-        _log.warning(warning)

@@ -9,10 +9,15 @@ default 30 minutes, and clients cannot read this setting
 
 from __future__ import annotations
 
+import logging
 import re
 
+from fluffle.broker import AggregatorPort
+from fluffle.broker.rabbitmq.port import Port
 from fluffle.broker.topology import TURN_TIMEOUT_S
 from fluffle.schemas import Experiment
+
+_log = logging.getLogger(__name__)
 
 #: RabbitMQ's default timeout in seconds, which the rabbitmq.conf beside this file also sets.
 DEFAULT_S = 1800.0
@@ -55,6 +60,12 @@ def too_short(experiment: Experiment, version: str) -> str | None:
         f"ack of a message. {what}. To allow more time, set consumer_timeout = "
         f"{setting(needed_s(experiment))} in rabbitmq.conf"
     )
+
+
+def warn_if_too_short(experiment: Experiment, port: AggregatorPort) -> None:
+    """If the port is connected to RabbitMQ, log the warning of ``too_short`` for its server."""
+    if isinstance(port, Port) and (warning := too_short(experiment, port.server_version)):
+        _log.warning(warning)
 
 
 def _turn_s(experiment: Experiment) -> float:

@@ -52,6 +52,7 @@ def aggregator(
     from fluffle.aggregator.run_context import RunContext
     from fluffle.aggregator.service import AggregatorService
     from fluffle.aggregator.strategies.registry import make_strategy
+    from fluffle.broker.admin.consumer_timeout import warn_if_too_short
     from fluffle.broker.rabbitmq.broker import HEARTBEAT_S
     from fluffle.broker.tracing import traced
     from fluffle.commands.service import connect, may_leave_early, metrics_at, wait_for_signal
@@ -62,7 +63,6 @@ def aggregator(
     from fluffle.initial import check_began_with, initial_weights
     from fluffle.metrics import AggregatorMetrics
     from fluffle.run_folders import check_folder, read_summary
-    from fluffle.running import say_of_timeouts
     from fluffle.schemas import transforms
     from fluffle.shipped import experiment_file
     from fluffle.signals import stopping
@@ -105,7 +105,7 @@ def aggregator(
         )
         port = broker.aggregator(out)
         ready.waits = port.waits
-        say_of_timeouts(experiment, port)
+        warn_if_too_short(experiment, port)
         replica = Replica(out, port.log) if replicate else None
         run = replace(run, tracing=tracing)
         service = AggregatorService(run, port, replica=replica, observers=[metrics])
