@@ -106,7 +106,8 @@ def _say_where_test_is_missing(rows: Sequence[dict[str, Any]]) -> None:
             "%d of %d evaluated versions were measured only on validation examples, so they have "
             "only validation_accuracy and validation_loss. To measure versions on test examples, "
             "too, set evaluation.test = 'always'.",
-            *(missing, len(evaluated)),
+            missing,
+            len(evaluated),
         )
 
 

@@ -8,6 +8,9 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+#: One row of a table: its values by column.
+Row = dict[str, Any]
+
 
 def columns(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the names of all columns that appear in these rows, in order of appearance."""

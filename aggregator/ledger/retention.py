@@ -57,5 +57,8 @@ def _being_evaluated(ledger: LedgerReader, every_updates: int) -> list[tuple[str
         "SELECT file FROM (SELECT version, file, SUM(updates) OVER (ORDER BY version) AS since"
         " FROM (SELECT * FROM versions WHERE version > ? ORDER BY version LIMIT ?))"
         " WHERE since >= ? ORDER BY version LIMIT ?",
-        *(last, _LOOK_BACK, every_updates, MAY_BE_BEST),
+        last,
+        _LOOK_BACK,
+        every_updates,
+        MAY_BE_BEST,
     )

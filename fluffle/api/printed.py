@@ -12,15 +12,13 @@ import re
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
-from fluffle.history import columns
+from fluffle.history import Row, columns
 from fluffle.schemas import UserError
 from fluffle.schemas.durations import seconds_unit
 from fluffle.schemas.sizes import bytes_unit
 from fluffle.settings import shown
 
-Row = dict[str, Any]
 #: The column with the names of settings, if the user gave any.
 NAME = "case"
 _HEADS = {

@@ -26,7 +26,7 @@ from fluffle.api.plans import is_sweep, label_of, load_plan
 from fluffle.api.printed import NAME
 from fluffle.api.standings import DONE
 from fluffle.heatmap import describe
-from fluffle.history import as_csv, columns, of_one_type
+from fluffle.history import Row, as_csv, columns, of_one_type
 from fluffle.outputs import trying_to
 from fluffle.report.names import check_names, names_of
 from fluffle.schemas import Experiment, UserError
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-Row = dict[str, Any]
 #: The ending of files in each format.
 SUFFIXES = {
     **{"csv": ".csv", "parquet": ".parquet", "json": ".json"},
@@ -137,7 +136,9 @@ def warn_of_unlike(rows: Sequence[Row]) -> None:
         _log.warning(
             "%d of %d runs have not finished, so the table shows the results of their newest "
             "version: %s",
-            *(len(going), len(rows), ", ".join(going)),
+            len(going),
+            len(rows),
+            ", ".join(going),
         )
     names = settings_in(rows)
     found = over_seeds(rows, names)

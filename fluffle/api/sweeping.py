@@ -234,7 +234,9 @@ def main() -> None:
     with logs.installed("info", "text"):
         try:
             stopped = work(
-                *(folder, load_plan(folder), 1),
+                folder,
+                load_plan(folder),
+                1,
                 on_end=lambda cell, how: print(json.dumps([cell.folder, how]), flush=True),
                 until=until,
             )

@@ -159,9 +159,8 @@ class Sweep:
         rows = self.rows(target)
         results.warn_of_unlike(rows)
         caption = results.caption_of(rows, runs[0]) if caption is None else caption
-        results.write_rows(
-            *(self.table_rows(target), kind, path), wanted=columns, target=target, caption=caption
-        )
+        table = self.table_rows(target)
+        results.write_rows(table, kind, path, wanted=columns, target=target, caption=caption)
         return path
 
     def write_tables(self, target: float | None = None) -> None:
@@ -245,11 +244,8 @@ def sweep(
     forget_changed()
     with logs.once_each(experiment_log):
         settings = _drawn(source, grid, random, overrides)
-        plan = make_plan(
-            *(source, settings, seeds, overrides, clock),
-            code=None if code is None else Path(code),
-            halving=halving,
-        )
+        code = None if code is None else Path(code)
+        plan = make_plan(source, settings, seeds, overrides, clock, code=code, halving=halving)
     if jobs > 1 and plan.is_here:
         raise UserError(
             "This Python process defines a class that the experiment uses, and the sweep's other "

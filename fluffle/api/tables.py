@@ -7,17 +7,16 @@ import warnings
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fluffle.aggregator.ledger.view import opened, updates
-from fluffle.history import columns
+from fluffle.history import Row, columns
 from fluffle.logs import are_installed
 from fluffle.schemas import UserError
 
 if TYPE_CHECKING:
     import pandas as pd
 
-Row = dict[str, Any]
 _OF_UPDATE = (
     *("update_id", "disposition", "version", "client", "turn", "base_version", "staleness"),
     *("examples", "worker", "train_s", "slot_s", "bytes_up", "bytes_down"),

@@ -78,11 +78,8 @@ def users(
     for name in site or ():
         _print("set_user_limits", name, json.dumps(SITE_LIMITS))
     for policy in policies_of(federations):
-        _print(
-            *(f"set_{policy.kind}", "-p", vhost, "--apply-to", "queues"),
-            *("--priority", str(policy.priority), policy.name, policy.pattern),
-            json.dumps(policy.limits),
-        )
+        flags = ("-p", vhost, "--apply-to", "queues", "--priority", str(policy.priority))
+        _print(f"set_{policy.kind}", *flags, policy.name, policy.pattern, json.dumps(policy.limits))
 
 
 @app.command(cls=options.Command)

@@ -125,7 +125,9 @@ def sweep(
         _log.warning(
             "The budget of %s is spent and %d runs are left. To continue, repeat the command "
             "with --out %s",
-            *(budget, done.left, shlex.quote(str(done.folder))),
+            budget,
+            done.left,
+            shlex.quote(str(done.folder)),
         )
     if json:
         numbers = {"runs": len(done), "done": len(done.runs), "left": done.left}
