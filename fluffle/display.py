@@ -20,6 +20,7 @@ from rich.text import Text
 
 from fluffle import logs
 from fluffle.aggregator import progress
+from fluffle.aggregator.ledger.view import CLIENT
 from fluffle.aggregator.service import AggregatorService
 from fluffle.invocation import to_paste
 from fluffle.notebook_display import NotebookBlock, in_notebook
@@ -221,7 +222,7 @@ def readable(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
     for name, value in metrics.items():
         if name.startswith(VALIDATION):
             parts["validation"][name.removeprefix(VALIDATION)] = value
-        elif not name.startswith("client_"):
+        elif not name.startswith(CLIENT):
             parts["test"][name] = value
     return [row for part, found in parts.items() for row in _readable(part, found)]
 

@@ -8,9 +8,6 @@ from typing import Any
 from fluffle.schemas import Experiment
 from fluffle.schemas.toml_text import value_text
 
-#: The value of a key that has no effect in a run.
-NOTHING = None
-
 
 def settings_of(experiment: Experiment) -> dict[str, Any]:
     """Returns all keys that have an effect, by TABLE.KEY. All ``[[update]]`` steps are one key."""
@@ -35,13 +32,13 @@ def not_defaults(experiment: Experiment) -> dict[str, Any]:
 
 def differences(experiments: Sequence[Experiment]) -> dict[str, list[Any]]:
     """Returns the keys in which these experiments differ, with each experiment's value, or
-    ``NOTHING`` where the key has no effect. The name is left out, because it does not affect a run.
+    None where the key has no effect. The name is left out, because it does not affect a run.
     """
     tables = [settings_of(experiment) for experiment in experiments]
     names = list(dict.fromkeys(name for table in tables for name in table))
     found = {}
     for name in names:
-        values = [table.get(name, NOTHING) for table in tables]
+        values = [table.get(name) for table in tables]
         if name != "experiment.name" and any(value != values[0] for value in values):
             found[name] = values
     return found
@@ -49,11 +46,16 @@ def differences(experiments: Sequence[Experiment]) -> dict[str, list[Any]]:
 
 def shown(value: Any) -> str:
     """Returns a value for a table: text without quotes, and long values shortened."""
-    if value is NOTHING:
+    if value is None:
         return "–"
     if isinstance(value, str):
-        return value if len(value) <= 40 else f"{value[:39]}…"
+        return shortened(value, 40)
     return value_text(value)
+
+
+def shortened(text: str, most: int) -> str:
+    """Returns the text with at most this many characters. A text that was cut ends with "…"."""
+    return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
 def flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

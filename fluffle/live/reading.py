@@ -24,6 +24,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.errors import describe
 from fluffle.schemas.glimpse import MOST_BYTES, Glimpse, glimpse_of
 from fluffle.schemas.messages import VALIDATION
+from fluffle.settings import shortened
 from fluffle.standstill import why_it_waits
 
 _log = logging.getLogger(__name__)
@@ -243,7 +244,7 @@ def _thinned(points: list[Any]) -> list[Any]:
 
 
 def _cut(text: str, most: int = _NAME) -> str:
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+    return shortened(text, most)
 
 
 def _finite(value: Any) -> Any:

@@ -19,7 +19,7 @@ from fluffle.aggregator.ledger.damage import of_each
 from fluffle.aggregator.ledger.personal import personal
 from fluffle.aggregator.ledger.privacy import epsilons, privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.view import facts, opened, updates
+from fluffle.aggregator.ledger.view import CLIENT, facts, opened, updates
 from fluffle.export import CONFUSION
 from fluffle.history import columns
 from fluffle.report.names import names_of
@@ -71,7 +71,7 @@ class Evaluations:
     def others(self) -> list[str]:
         """The names of the metrics besides the accuracy, the loss and the clients' accuracies."""
         known = ("accuracy", "loss")
-        return sorted(n for n in self.metrics if n not in known and not n.startswith("client_"))
+        return sorted(n for n in self.metrics if n not in known and not n.startswith(CLIENT))
 
     @property
     def names(self) -> list[str]:

@@ -16,7 +16,7 @@ import numpy as np
 from fluffle.aggregator.ledger.same_run import MAY_CHANGE
 from fluffle.report.data import RunData, UpdateArrays
 from fluffle.report.names import check_names
-from fluffle.settings import differences, not_defaults, shown
+from fluffle.settings import differences, not_defaults, shortened, shown
 
 #: The longest label, in characters.
 _LONGEST = 120
@@ -143,5 +143,5 @@ def _labels(firsts: Sequence[RunData]) -> list[str]:
         labels.append(", ".join(words) or run.experiment.experiment.name)
     if len(set(labels)) < len(labels):  # the runs differ only in a default, or in their length
         labels = [f"{label} ({run.label})" for label, run in zip(labels, firsts, strict=True)]
-    cut = [x if len(x) <= _LONGEST else f"{x[: _LONGEST - 1]}…" for x in labels]
+    cut = [shortened(label, _LONGEST) for label in labels]
     return labels if len(set(cut)) < len(labels) else cut

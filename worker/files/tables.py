@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
+from fluffle.schemas.errors import printable
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import files_in
 from fluffle.worker.files.sheets import Sheet, Wanted, same_name
@@ -321,5 +322,5 @@ def _opened(file: Path, read: Callable[[Path], Sheet]) -> Sheet:
     except FileNotFoundError:
         raise UserError(f"there is no file or folder {file}") from None
     except (OSError, pa.ArrowException) as error:
-        said = " ".join(str(error).split())[:300]
+        said = printable(str(error), 300)
         raise UserError(f"{file} cannot be read: {said}") from None

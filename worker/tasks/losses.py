@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import nearest
+from fluffle.schemas.errors import nearest, printable
 from fluffle.worker.aliases import LossOrMetric
 
 if TYPE_CHECKING:
@@ -159,7 +159,7 @@ def _copy_of(metric: LossOrMetric) -> LossOrMetric:
         raise UserError(
             f"Fluffle cannot make a copy of the metric {metric.name} for each trainer. Put the "
             f"class itself ({kind.__name__}) into metrics, or let get_config() return the "
-            f"arguments of __init__: {' '.join(str(error).split())[:200]}"
+            f"arguments of __init__: {printable(str(error), 200)}"
         ) from error
 
 

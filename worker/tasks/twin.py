@@ -9,6 +9,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 from fluffle.schemas import UserError
+from fluffle.schemas.errors import printable
 from fluffle.worker.tasks.losses import compiled_with
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ def twin_of(model: keras.Model) -> keras.Model:
         raise UserError(
             f"Fluffle cannot make a copy of {type(model).__name__} for each client. Pass a "
             "function that makes and compiles the model: keras_task(make, …) "
-            f"({' '.join(str(error).split())[:200]})"
+            f"({printable(str(error), 200)})"
         ) from error
     return twin
 

@@ -101,7 +101,7 @@ def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
     )
 
 
-def _missing(optimizer: keras.Optimizer, training: TrainingTable) -> list[str]:
+def _missing(optimizer: Any, training: TrainingTable) -> list[str]:
     """Returns the ``[training]`` settings that make clients use this Keras optimizer."""
     from fluffle.worker.training.keras_optimizers import of_keras
 

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.errors import printable
 from fluffle.worker.aliases import Leaf
 from fluffle.worker.tasks.losses import named_accuracy
 from fluffle.worker.tasks.structure import count_of, mapped
@@ -76,7 +77,7 @@ def _build(task: Task, model: keras.Model) -> None:
     raise UserError(
         "model() returned a model that has no weights, even after Fluffle called it on examples. "
         "Begin the model with keras.Input(…), or call the model once in model(): "
-        f"{' '.join(str(error).split())[:300]}"
+        f"{printable(str(error), 300)}"
     ) from error
 
 

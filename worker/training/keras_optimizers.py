@@ -10,7 +10,7 @@ import keras
 import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import nearest
+from fluffle.schemas.errors import nearest, printable
 from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Variable
 
@@ -38,7 +38,7 @@ def of_keras(table: TrainingTable) -> keras.Optimizer:
             made.exclude_from_weight_decay(var_names=no_decay)
     except (ValueError, TypeError) as error:
         raise UserError(
-            f"training.optimizer_parameters: {kind.__name__}: {' '.join(str(error).split())[:300]}"
+            f"training.optimizer_parameters: {kind.__name__}: {printable(str(error), 300)}"
         ) from error
     return made
 

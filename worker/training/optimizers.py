@@ -8,7 +8,7 @@ new state, because a state belongs to one client's turn.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import tensorflow as tf
 
@@ -17,7 +17,7 @@ from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.keras_optimizers import build, of_keras
 
 if TYPE_CHECKING:
-    import keras
+    pass
 
 
 def make(table: TrainingTable, variables: Sequence[Variable]) -> _Fused | OfKeras:
@@ -151,7 +151,7 @@ class FusedAdam(_Fused):
 class OfKeras:
     """Uses an optimizer of keras.optimizers, for all optimizers except SGD and Adam."""
 
-    def __init__(self, optimizer: keras.Optimizer, variables: Sequence[Variable]) -> None:
+    def __init__(self, optimizer: Any, variables: Sequence[Variable]) -> None:
         """optimizer: a new optimizer, which is not built yet."""
         self._optimizer = optimizer
         self._variables = variables
