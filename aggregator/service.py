@@ -27,7 +27,7 @@ from fluffle.aggregator.strategies.custom import keep_code, own_code
 from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
-from fluffle.schemas import GlobalModel, MayPass, Plan, Run, UserError
+from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.messages import order
 
 _log = logging.getLogger(__name__)
@@ -275,7 +275,9 @@ class AggregatorService:
         ledger, experiment = self._ledger, self.experiment
         run_id = ledger.meta["run_id"]
         self._begin_epoch(run_id, newest)
-        run = Run(run_id=run_id, run_started=int(ledger.meta["run_started"]), epoch=ledger.epoch)
+        run = RunStamp(
+            run_id=run_id, run_started=int(ledger.meta["run_started"]), epoch=ledger.epoch
+        )
         checkpoint = ledger.load()
         self._port.purge_assignments()
         strategy = make_strategy(experiment, self._run.code)

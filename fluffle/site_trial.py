@@ -12,7 +12,7 @@ from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.experiment_file import load_experiment
-from fluffle.schemas import ClientUpdate, Experiment, GlobalModel, Plan, Run, UserError
+from fluffle.schemas import ClientUpdate, Experiment, GlobalModel, Plan, RunStamp, UserError
 from fluffle.site_folder import SiteFolder
 from fluffle.worker.services.resident import ResidentService
 from fluffle.worker.site.audit import AuditLog
@@ -33,7 +33,7 @@ def dry_run(site: SiteFolder, policy: SitePolicy, file: Path | None) -> list[str
     leader, inner = broker.aggregator(), broker.worker(site.name, 0)
     leader.lead(1.0)
     leader.consume(10)
-    run = Run(run_id="check", run_started=1, epoch=1)
+    run = RunStamp(run_id="check", run_started=1, epoch=1)
     weights = make_tried_trainer(plan).initial()
     model = GlobalModel(run=run, version=0, plan=plan, tensors=weights)
     leader.publish_model(Envelope.of(model))

@@ -12,7 +12,7 @@ from fluffle.schemas.messages import (
     GlobalModel,
     Masks,
     Message,
-    Run,
+    RunStamp,
     UnmaskRequest,
 )
 from fluffle.schemas.plan import Plan
@@ -33,7 +33,7 @@ __all__ = [
     "Message",
     "NewerSchema",
     "Plan",
-    "Run",
+    "RunStamp",
     "Tensors",
     "UnmaskRequest",
     "UserError",

@@ -30,7 +30,7 @@ from pydantic import ValidationError
 
 from fluffle.schemas import formats
 from fluffle.schemas.errors import DecodeError, NewerSchema
-from fluffle.schemas.messages import TYPES, Message, Run
+from fluffle.schemas.messages import TYPES, Message, RunStamp
 from fluffle.schemas.sizes import MIB
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
 
@@ -99,7 +99,7 @@ def _parts_of(message: Message) -> tuple[dict[str, Any], Tensors | None]:
 
 
 @lru_cache(maxsize=16)
-def _plain_run(run: Run) -> dict[str, Any]:
+def _plain_run(run: RunStamp) -> dict[str, Any]:
     """Returns a run's fields by name. They are cached, because all messages of a run have them."""
     return run.model_dump(mode="python")
 

@@ -19,7 +19,7 @@ from fluffle.schemas.tensors import Tensors
 Count = Annotated[int, Field(ge=0, le=2**53)]
 #: Limits far above any honest value. Sums of millions of such values still fit into 64 bits.
 Bytes = Annotated[int, Field(ge=0, le=2**50)]
-Examples = Annotated[int, Field(ge=0, le=2**40)]
+ExampleCount = Annotated[int, Field(ge=0, le=2**40)]
 Seconds = Annotated[FiniteFloat, Field(ge=0, le=1e9)]
 Slots = Annotated[int, Field(ge=0, le=100_000)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,199}$")]
@@ -70,7 +70,7 @@ class _Strict(BaseModel):
     )
 
 
-class Run(_Strict):
+class RunStamp(_Strict):
     """Identifies a run and the aggregator process that leads the run. With these fields, receivers
     recognise messages of earlier runs and leaders.
 
@@ -88,7 +88,7 @@ class Message(_Strict):
     """A message. ``type`` is the message's name in the protocol and in RabbitMQ's UI."""
 
     type: ClassVar[str]
-    run: Run
+    run: RunStamp
 
     @property
     def message_id(self) -> str:
@@ -157,7 +157,7 @@ class Assignment(Message):
     plan: Plan | None = None
 
     @classmethod
-    def to_initialise(cls, run: Run, plan: Plan) -> Self:
+    def to_initialise(cls, run: RunStamp, plan: Plan) -> Self:
         """Returns the turn that asks a worker to make the weights of version 0. A repeated request
         has the same id.
         """
@@ -206,7 +206,7 @@ class ClientUpdate(_FromClient):
     type: ClassVar[str] = "client-update"
 
     sends: Literal["delta", "weights", "initial"]
-    examples: Examples
+    examples: ExampleCount
     metrics: Metrics = Field(default_factory=dict)
     #: ``train_s``: how long the training took. ``slot_s``: the time since the same slot finished
     #: its last turn. The time includes the wait for the present turn.
@@ -243,7 +243,7 @@ class Evaluation(Message):
     version: Count
     worker: Name
     metrics: Metrics
-    examples: Examples
+    examples: ExampleCount
     seconds: Seconds = 0.0
     #: Whether the loss is not finite. If the loss is not finite, no training can continue from this
     #: version.
@@ -294,7 +294,7 @@ class UnmaskRequest(Message):
     tensors: Payload
 
     @classmethod
-    def of(cls, run: Run, version: int, words: int, members: Sequence[Member]) -> Self:
+    def of(cls, run: RunStamp, version: int, words: int, members: Sequence[Member]) -> Self:
         """Returns a request to unmask these updates."""
         lines = "\n".join(f"{member.update_id} {member.client}" for member in members)
         seals = b"".join(member.seal for member in members)

@@ -19,7 +19,7 @@ from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
     Evaluation,
-    Run,
+    RunStamp,
     Tensors,
     UserError,
     transforms,
@@ -98,7 +98,7 @@ _MODEL_NAME = re.compile(r"(trainable|non_trainable)(/[A-Za-z0-9_.-]{1,100}){1,8
 class Rules:
     """Facts about a run, for checking its messages. They never change."""
 
-    run: Run
+    run: RunStamp
     #: "delta" or "weights".
     sends: str
     #: The number of pooled clients, and the names of the sites.
@@ -112,7 +112,7 @@ class Rules:
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class RunState:
     """What admission needs to know about a run. All these facts can change during the run."""
 
     version: int
@@ -129,7 +129,7 @@ class Moment:
     is_finite: Callable[[ClientUpdate], bool]
 
 
-_OfUpdate = Callable[[ClientUpdate, Rules, Moment], bool]
+_OfUpdate = Callable[[ClientUpdate, Rules, RunState], bool]
 
 UPDATE_CHECKS: Sequence[tuple[str, _OfUpdate]] = (
     ("unknown_run", lambda u, rules, _: u.run.run_id != rules.run.run_id),
@@ -165,7 +165,7 @@ FAILURE_CHECKS: Sequence[tuple[str, Callable[[ClientFailed, Rules], bool]]] = (
     ("forged", lambda f, rules: not _is_itself(f, rules)),
 )
 
-EVALUATION_CHECKS: Sequence[tuple[str, Callable[[Evaluation, Run, int], bool]]] = (
+EVALUATION_CHECKS: Sequence[tuple[str, Callable[[Evaluation, RunStamp, int], bool]]] = (
     ("unknown_run", lambda e, run, _: e.run.run_id != run.run_id),
     ("unknown_version", lambda e, _, version: e.version > version),
 )
@@ -260,12 +260,12 @@ def _is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
     return own_id(message.update_id, rules.run.run_id, name, message.turn, message.base_version)
 
 
-def _is_too_stale(update: ClientUpdate, rules: Rules, now: Moment) -> bool:
+def _is_too_stale(update: ClientUpdate, rules: Rules, now: RunState) -> bool:
     staleness = now.version - update.base_version
     return rules.max_staleness is not None and staleness > rules.max_staleness
 
 
-def _spec_differs(update: ClientUpdate, rules: Rules, now: Moment) -> bool:
+def _spec_differs(update: ClientUpdate, rules: Rules, now: RunState) -> bool:
     return spec(update.tensors) != transforms.sent_spec(rules.steps, now.expected, rules.code)
 
 

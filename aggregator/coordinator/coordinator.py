@@ -110,7 +110,7 @@ from fluffle.schemas import (
     GlobalModel,
     Masks,
     Plan,
-    Run,
+    RunStamp,
     Tensors,
     UnmaskRequest,
 )
@@ -133,7 +133,7 @@ class Coordinator:
         self,
         experiment: Experiment,
         strategy: Strategy,
-        run: Run,
+        run: RunStamp,
         checkpoint: Checkpoint,
         selector: Selector | None = None,
         trigger: Trigger | None = None,

@@ -23,7 +23,7 @@ from collections.abc import Container, Mapping, Sequence
 
 from fluffle.aggregator.coordinator.patience import Patience
 from fluffle.aggregator.coordinator.selection import NEVER, Selector, sample_cohort
-from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, Run
+from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
 
 
@@ -33,7 +33,7 @@ class Turns:
     def __init__(
         self,
         experiment: Experiment,
-        run: Run,
+        run: RunStamp,
         next_turn: int,
         contributed: Sequence[str],
         states: Mapping[str, str] | None = None,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from fluffle.aggregator.coordinator.admission import (
     UPDATE_CHECKS,
-    Moment,
     Rules,
+    RunState,
     finite,
     first_reason,
     restored,
@@ -20,7 +20,7 @@ from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.effects import Checkpoint, Fold
 from fluffle.aggregator.coordinator.norms import Recent, norms_of
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.schemas import ClientUpdate, Experiment, Run
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class UpdateAdmission:
     def __init__(
         self,
         experiment: Experiment,
-        run: Run,
+        run: RunStamp,
         sends: str,
         checkpoint: Checkpoint,
         code: Path | None = None,
@@ -76,7 +76,7 @@ class UpdateAdmission:
             norms.update(norms_of(sent.tensors, buffer.model, self.rules.sends))
             return self.recent.bounds(norms, buffer.model) or finite(sent.tensors)
 
-        moment = Moment(version, running, expected, turns, self.residents, most, is_finite)
+        moment = RunState(version, running, expected, turns, self.residents, most, is_finite)
         reason = first_reason(UPDATE_CHECKS, update, self.rules, moment)
         if reason is not None:
             return reason

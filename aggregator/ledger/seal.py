@@ -22,7 +22,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from fluffle.aggregator.ledger.reader import DamagedLedger
-from fluffle.aggregator.ledger.wal import Log, examine_log
+from fluffle.aggregator.ledger.wal import LogState, examine_log
 from fluffle.schemas.durable import replace_file, sync_folder
 
 SEAL = "ledger.sha256"
@@ -65,7 +65,7 @@ def changed(ledger: Path) -> str | None:
     return None
 
 
-def break_seal(ledger: Path, durable: bool = True) -> Log:
+def break_seal(ledger: Path, durable: bool = True) -> LogState:
     """Check that a ledger is not damaged. Then delete its stored hash, because the ledger will now
     be changed. Returns the state of SQLite's write-ahead log.
 

@@ -50,7 +50,7 @@ class Facts:
     experiment: Experiment
     virtual: bool
     epoch: int
-    #: The time when the run began, as in ``fluffle.schemas.Run``. Later runs have a larger value.
+    #: The time when the run began, as in ``RunStamp``. Later runs have a larger value.
     run_started: int
     #: The run's duration so far, by its own clock (real or virtual).
     elapsed_s: float

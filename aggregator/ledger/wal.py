@@ -36,7 +36,7 @@ class _Frame(NamedTuple):
     follows: bool
 
 
-class Log(NamedTuple):
+class LogState(NamedTuple):
     """The state of SQLite's write-ahead log for a database."""
 
     #: A description of the damage; None if the log is not damaged.
@@ -45,29 +45,29 @@ class Log(NamedTuple):
     torn: bool = False
 
 
-def examine_log(file: Path) -> Log:
+def examine_log(file: Path) -> LogState:
     """Check SQLite's write-ahead log for this database, if there is one. Raises: OSError."""
     seen: bytes | None = None
     while True:
         try:
             log = file.with_name(f"{file.name}-wal").read_bytes()
         except FileNotFoundError:
-            return Log()
+            return LogState()
         found = _examine(log)
         if found.damage is None or log == seen:  # else another process may write to the log
             return found
         seen = log
 
 
-def _examine(log: bytes) -> Log:
+def _examine(log: bytes) -> LogState:
     if len(log) <= _HEADER:
-        return Log()
+        return LogState()
     magic, _, size, _, *salts = struct.unpack(">6I", log[:24])
     order = ">u4" if magic & 1 else "<u4"
     known = magic & ~1 == _MAGIC and size >= 512 and size & (size - 1) == 0
     head, sums = np.frombuffer(log, order, 6), np.frombuffer(log, ">u4", 2, 24)
     if not known or (_sums(head[None], np.zeros((1, 2), np.uint32)) != sums).any():
-        return Log("the header of its write-ahead log has changed")
+        return LogState("the header of its write-ahead log has changed")
     return _judge(_frames(log, size, salts, order))
 
 
@@ -84,7 +84,7 @@ def _frames(log: bytes, size: int, salts: list[int], order: str) -> list[_Frame]
     return [_Frame(*frame) for frame in zip(heads[:, 1] > 0, ours, follows, strict=True)]
 
 
-def _judge(frames: list[_Frame]) -> Log:
+def _judge(frames: list[_Frame]) -> LogState:
     first = next((i for i, frame in enumerate(frames) if not frame.follows), len(frames))
     rest = frames[first:]
     torn = any(frame.commits and frame.ours for frame in rest)
@@ -94,8 +94,8 @@ def _judge(frames: list[_Frame]) -> Log:
     end = next((i for i in range(whole, len(rest)) if not rest[i].follows), len(rest))
     if whole < len(rest) and any(frame.commits for frame in rest[: end - 1]):
         what = f"frame {first + 1} of its write-ahead log has changed"
-        return Log(f"{what}, and other frames were written after it")
-    return Log(torn=torn)
+        return LogState(f"{what}, and other frames were written after it")
+    return LogState(torn=torn)
 
 
 def _sums(words: NDArray[Any], before: NDArray[Any]) -> NDArray[np.uint32]:

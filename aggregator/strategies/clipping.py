@@ -28,7 +28,7 @@ from fluffle.schemas import Tensors
 
 
 @dataclass(frozen=True, slots=True)
-class Adaptive:
+class AdaptiveNorm:
     """Changes the clipping norm C, so that a given share of the deltas is shorter than C."""
 
     #: gamma: the share of deltas that are not longer than C, so that clipping does not change them.

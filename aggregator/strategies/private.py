@@ -30,7 +30,7 @@ import numpy as np
 
 from fluffle.aggregator.mechanisms.noise import NoiseSource
 from fluffle.aggregator.strategies.base import State, model_of
-from fluffle.aggregator.strategies.clipping import Adaptive, by_tensor, length_of, together
+from fluffle.aggregator.strategies.clipping import AdaptiveNorm, by_tensor, length_of, together
 from fluffle.aggregator.strategies.fold import Sum, blocks
 from fluffle.aggregator.strategies.operations import (
     Wrapper,
@@ -67,7 +67,7 @@ class Private(Wrapper):
     #: Whether each tensor is clipped separately.
     by_tensor: bool = False
     #: How C changes between versions. None if C never changes.
-    adaptive: Adaptive | None = None
+    adaptive: AdaptiveNorm | None = None
     #: If the number of updates is secret, sums are divided by this expected number. None: the
     #: number is not secret.
     expected: float | None = None
@@ -120,7 +120,7 @@ class Private(Wrapper):
         """Returns C, the clipping norm of the open buffer."""
         return self.clip_norm if self.adaptive is None else float(state[_NORM])
 
-    def _next_norm(self, adaptive: Adaptive, state: State, number: int) -> Array:
+    def _next_norm(self, adaptive: AdaptiveNorm, state: State, number: int) -> Array:
         bits = buffered(state, _BITS) if f"buffer/{_BITS}" in state else 0.0
         (drawn,) = self.noise(number, _BITS, 0, 1)
         updates = buffered(state, "updates")

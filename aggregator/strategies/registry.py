@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fluffle.aggregator.mechanisms.noise import NoiseSource
 from fluffle.aggregator.strategies.base import Asking, Parameters, Strategy, listener_of
-from fluffle.aggregator.strategies.clipping import Adaptive
+from fluffle.aggregator.strategies.clipping import AdaptiveNorm
 from fluffle.aggregator.strategies.custom import custom_strategy
 from fluffle.aggregator.strategies.masked import Masked
 from fluffle.aggregator.strategies.plateau import Plateau
@@ -70,7 +70,7 @@ def protected(
     adaptive = None
     if table.clip_quantile is not None:
         bit_noise = table.clip_bit_noise or max(experiment.quorum / 20, table.noise_multiplier)
-        adaptive = Adaptive(table.clip_quantile, table.clip_rate, bit_noise)
+        adaptive = AdaptiveNorm(table.clip_quantile, table.clip_rate, bit_noise)
     return Private(
         strategy,
         table.clip_norm,

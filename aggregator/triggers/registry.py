@@ -17,7 +17,7 @@ from fluffle.schemas import Experiment
 from fluffle.schemas.table import NoEffect
 
 
-class Updates(Trigger):
+class ByUpdates(Trigger):
     """Closes the buffer after K updates, where K is the quorum. This is the default trigger."""
 
     def due(self, held: Held) -> bool:
@@ -25,7 +25,7 @@ class Updates(Trigger):
         return held.updates >= held.quorum
 
 
-class Clients(Trigger):
+class ByClients(Trigger):
     """Closes the buffer after updates of K different clients, where K is the quorum. So a fast
     client cannot close the buffer alone.
     """
@@ -35,7 +35,7 @@ class Clients(Trigger):
         return len(held.clients) >= held.quorum
 
 
-class Examples(Trigger):
+class ByExamples(Trigger):
     """Closes the buffer when its updates were trained on a given number of examples."""
 
     def __init__(self, examples: int) -> None:
@@ -63,7 +63,7 @@ class Examples(Trigger):
             raise NoEffect("aggregation.quorum", "with aggregation.trigger = 'examples'")
 
 
-class Deadline(Trigger):
+class ByDeadline(Trigger):
     """Never closes the buffer. The deadline makes a version every ``aggregation.deadline_s``
     seconds.
     """
@@ -84,10 +84,10 @@ class Deadline(Trigger):
 
 
 TRIGGERS: Mapping[str, type[Trigger]] = {
-    "updates": Updates,
-    "clients": Clients,
-    "examples": Examples,
-    "deadline": Deadline,
+    "updates": ByUpdates,
+    "clients": ByClients,
+    "examples": ByExamples,
+    "deadline": ByDeadline,
 }
 
 

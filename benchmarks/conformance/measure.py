@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.schemas import ClientUpdate, Experiment, Run
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp
 
 Weights = list[NDArray[np.float64]]
 #: A client's weights after training, and how many examples it has.
@@ -230,7 +230,7 @@ def _listed(state: State) -> Weights:
 
 def _update(sent: Weights, examples: int, turn: int) -> ClientUpdate:
     return ClientUpdate(
-        run=Run(run_id="r", run_started=0, epoch=1),
+        run=RunStamp(run_id="r", run_started=0, epoch=1),
         update_id=f"u{turn}",
         client=str(turn),
         turn=turn,

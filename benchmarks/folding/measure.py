@@ -23,7 +23,7 @@ from fluffle.aggregator.strategies.fold import add_scaled
 from fluffle.aggregator.strategies.krum import Krum
 from fluffle.aggregator.strategies.median import Median, TrimmedMean
 from fluffle.aggregator.strategies.optimizers import Sgd
-from fluffle.schemas import ClientUpdate, Run
+from fluffle.schemas import ClientUpdate, RunStamp
 
 PARAMETERS = 1_000_000
 #: Larger than any cache, so that copying it measures the memory.
@@ -125,7 +125,7 @@ def peak_bytes(work: Callable[[], object]) -> int:
 
 def _update(values: Floats, turn: int) -> ClientUpdate:
     return ClientUpdate(
-        run=Run(run_id="r", run_started=0, epoch=1),
+        run=RunStamp(run_id="r", run_started=0, epoch=1),
         update_id=f"u{turn}",
         client="c",
         turn=turn,

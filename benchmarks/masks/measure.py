@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from fluffle.schemas import ClientUpdate, Run, encode
+from fluffle.schemas import ClientUpdate, RunStamp, encode
 from fluffle.schemas.masking import (
     Member,
     Sealed,
@@ -76,7 +76,7 @@ def main() -> None:
         len(
             encode(
                 ClientUpdate(
-                    run=Run(run_id="run", run_started=1, epoch=1),
+                    run=RunStamp(run_id="run", run_started=1, epoch=1),
                     **{"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0},
                     **{"worker": "w", "sends": "delta", "examples": 1, "tensors": one},
                 )

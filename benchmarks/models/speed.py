@@ -62,14 +62,14 @@ def fit_loop(name: str) -> Callable[[int], int]:
 
 def trained(name: str) -> Callable[[int], int]:
     """Train as a worker does. Returns the update, and its size in bytes."""
-    from fluffle.schemas import ClientUpdate, Run
+    from fluffle.schemas import ClientUpdate, RunStamp
     from fluffle.schemas.codec import encode
     from fluffle.worker.services.answers import delta
     from fluffle.worker.training.per_plan import make_trainer
     from fluffle.worker.training.trained import Job
 
     trainer = make_trainer(plan_of(name))
-    base, run = trainer.initial(), Run(run_id="run", run_started=0, epoch=1)
+    base, run = trainer.initial(), RunStamp(run_id="run", run_started=0, epoch=1)
 
     def update(turn: int) -> int:
         local = trainer.train(base, Job(str(turn % CLIENTS), turn))

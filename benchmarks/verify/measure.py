@@ -17,13 +17,13 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.verify import replay, verify
-from fluffle.schemas import ClientUpdate, Experiment, Run, encode
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, encode
 
 #: The number of updates in a version.
 QUORUM = 10
 #: The number of updates in a version of the long run, which is only verified.
 LONG_QUORUM = 100
-RUN = Run(run_id="run", run_started=1, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 
 
 def fold_of(turn: int, version: int, clients: int) -> Fold:

@@ -36,7 +36,7 @@ import pika
 from pika.credentials import ExternalCredentials, PlainCredentials
 
 from fluffle.broker.errors import InvalidUrl
-from fluffle.broker.rabbitmq.proxy import Parameters, Proxy
+from fluffle.broker.rabbitmq.proxy import Proxy, ProxyParameters
 from fluffle.broker.rabbitmq.token import token_of
 from fluffle.schemas.errors import UserError, nearest
 
@@ -71,7 +71,7 @@ def alternatives(url: str) -> list[str]:
     return found
 
 
-def parameters_of(url: str) -> Parameters:
+def parameters_of(url: str) -> ProxyParameters:
     """Returns the parameters with which pika connects to this URL. Raises: UserError. The error's
     text never contains the URL, which may have a password.
     """
@@ -90,7 +90,7 @@ def parameters_of(url: str) -> Parameters:
     try:
         host = parts.netloc.rpartition("@")[2]  # pika requires a password if there is a user
         bare = parts._replace(netloc=host, query=urlencode(query))
-        parameters = Parameters(bare.geturl())
+        parameters = ProxyParameters(bare.geturl())
     except Exception:  # pika raises many kinds of errors
         raise _no_url() from None
     parameters.proxy = proxy

@@ -112,7 +112,7 @@ class Proxy:
         )
 
 
-class Parameters(pika.URLParameters):  # type: ignore[misc]
+class ProxyParameters(pika.URLParameters):  # type: ignore[misc]
     """The parameters of a pika connection, with a proxy."""
 
     proxy: Proxy | None = None

@@ -17,7 +17,7 @@ from fluffle.aggregator.strategies.fedbuff import FedBuff
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.staleness import constant
 from fluffle.aggregator.verify.files import sums_are_there
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors, UserError
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, UserError
 
 CLIENTS = 6
 STRATEGY = Ca2fl(Sgd(0.5), CLIENTS, 10**6)
@@ -31,7 +31,7 @@ MODEL: Tensors = {
 def update_of(client: str, seed: int) -> ClientUpdate:
     rng = np.random.default_rng(seed)
     return ClientUpdate(
-        run=Run(run_id="r", run_started=0, epoch=1),
+        run=RunStamp(run_id="r", run_started=0, epoch=1),
         update_id=f"{client}:{seed}",
         client=client,
         turn=seed,

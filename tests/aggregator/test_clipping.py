@@ -14,11 +14,11 @@ from pydantic import ValidationError
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.mechanisms.noise import from_seed
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
-from fluffle.aggregator.strategies.clipping import Adaptive, by_tensor, length_of
+from fluffle.aggregator.strategies.clipping import AdaptiveNorm, by_tensor, length_of
 from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
 from tests.aggregator.scripted import Federation
 
 KEY = bytes(range(32))
@@ -41,7 +41,7 @@ def strategy_of(given: Experiment) -> Strategy:
 
 def accept(strategy: Strategy, state: State, delta: Tensors) -> State:
     update = ClientUpdate(
-        run=Run(run_id="run", run_started=1, epoch=1),
+        run=RunStamp(run_id="run", run_started=1, epoch=1),
         **{"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0, "worker": "w"},
         **{"sends": "delta", "examples": 7, "tensors": delta},
     )
@@ -73,7 +73,7 @@ def test_lengths_and_deltas_together_cost_what_the_noise_multiplier_says() -> No
     # Given the noise on sums of deltas (sensitivity 1) and on sums of bits (sensitivity 1/2)
     z = 0.8
     for bit_noise in (0.5, 0.8, 3.0):
-        of_sums = Adaptive(0.5, 0.2, bit_noise).noise_of_sums(z)
+        of_sums = AdaptiveNorm(0.5, 0.2, bit_noise).noise_of_sums(z)
         both = dp_accounting.rdp.RdpAccountant()
         for noise in (of_sums, bit_noise / 0.5):
             both.compose(dp_accounting.GaussianDpEvent(noise))

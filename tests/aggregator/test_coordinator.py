@@ -33,12 +33,12 @@ from fluffle.schemas import (
     ClientUpdate,
     Evaluation,
     Experiment,
-    Run,
+    RunStamp,
     Tensors,
 )
 from fluffle.schemas.messages import state_name
 
-RUN = Run(run_id="run", run_started=1, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 
 
 def weights(value: float = 0.0) -> Tensors:
@@ -146,7 +146,7 @@ def test_a_second_answer_to_initialise_is_a_duplicate_and_its_repeat_asks_the_sa
         ({"sends": "delta"}, "wrong_kind"),
         ({"tensors": {}}, "wrong_kind"),
         ({"tensors": weights(float("nan"))}, "not_finite"),
-        ({"run": Run(run_id="other", run_started=1, epoch=1)}, "unknown_run"),
+        ({"run": RunStamp(run_id="other", run_started=1, epoch=1)}, "unknown_run"),
         ({"client": "1"}, "forged"),
     ],
 )
@@ -246,7 +246,7 @@ def test_on_deadline_abort_ends_the_run() -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"run": Run(run_id="other", run_started=1, epoch=1)}, "unknown_run"),
+        ({"run": RunStamp(run_id="other", run_started=1, epoch=1)}, "unknown_run"),
         ({"client": "5", "update_id": "run:1:99"}, "forged"),
         ({"update_id": "run:1:99", "client": "99"}, "forged"),
         ({"sends": "weights"}, "wrong_kind"),
@@ -316,7 +316,7 @@ def test_staleness_is_counted_and_bounded() -> None:
 
 def test_updates_of_an_earlier_epoch_of_the_run_are_welcome() -> None:
     driver = Driver()
-    only(Hold, driver.give(run=Run(run_id="run", run_started=1, epoch=0)))
+    only(Hold, driver.give(run=RunStamp(run_id="run", run_started=1, epoch=0)))
 
 
 # ---- dropouts and failures

@@ -12,7 +12,7 @@ import pytest
 from fluffle.aggregator.strategies.base import Strategy, model_of
 from fluffle.aggregator.strategies.custom import keep_code
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors, UserError
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, UserError
 from tests.docs import example
 
 GOOD = example("docs/strategies.md", "class HalfLife(Strategy)")
@@ -21,7 +21,7 @@ WEIGHTS: Tensors = {"trainable/0": np.ones(3, np.float32), "non_trainable/0": np
 
 def update(values: float, examples: int = 10) -> ClientUpdate:
     return ClientUpdate(
-        run=Run(run_id="r", run_started=0, epoch=1),
+        run=RunStamp(run_id="r", run_started=0, epoch=1),
         update_id="u",
         client="c",
         turn=0,

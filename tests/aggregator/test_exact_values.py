@@ -11,12 +11,12 @@ import pytest
 from fluffle.aggregator.coordinator.admission import finite
 from fluffle.aggregator.strategies.base import model_of, update_spec
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
 from fluffle.schemas.aggregation import strategies
 from fluffle.schemas.codec import pack, unpack
 from fluffle.schemas.tensors import group, named, spec
 
-RUN = Run(run_id="r", run_started=0, epoch=1)
+RUN = RunStamp(run_id="r", run_started=0, epoch=1)
 #: Beyond what float64, let alone float32, can hold.
 IDS = np.array([2**53 + 1, 2**62 + 12345, -(2**60) - 7], np.int64)
 MODEL: Tensors = {

@@ -19,11 +19,11 @@ from fluffle.aggregator.verify import verify
 from fluffle.display import print_summary
 from fluffle.export import export
 from fluffle.report.data import read_runs
-from fluffle.schemas import ClientUpdate, Evaluation, Run
+from fluffle.schemas import ClientUpdate, Evaluation, RunStamp
 from fluffle.schemas.messages import metric_name
 from tests.aggregator.scripted import Federation, noise
 
-RUN = Run(run_id="run", run_started=0, epoch=1)
+RUN = RunStamp(run_id="run", run_started=0, epoch=1)
 UPDATE: dict[str, Any] = {
     **{"run": RUN, "update_id": "run:1:1", "client": "1", "turn": 1, "base_version": 0},
     **{"worker": "w", "sends": "delta", "examples": 1, "tensors": noise({}, 0)},

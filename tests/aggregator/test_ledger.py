@@ -23,7 +23,7 @@ from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.ledger.weights import Store
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.verify import verify
-from fluffle.schemas import Evaluation, Experiment, Run, UserError
+from fluffle.schemas import Evaluation, Experiment, RunStamp, UserError
 from fluffle.schemas.messages import state_name
 
 
@@ -130,7 +130,7 @@ def kept_versions(folder: Path) -> list[int]:
 
 
 def evaluation(version: int, **metrics: float) -> Evaluation:
-    run = Run(run_id="run", run_started=1000, epoch=1)
+    run = RunStamp(run_id="run", run_started=1000, epoch=1)
     return Evaluation(run=run, version=version, worker="e", metrics=metrics, examples=9)
 
 

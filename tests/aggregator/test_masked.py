@@ -27,7 +27,7 @@ from fluffle.schemas import (
     GlobalModel,
     Masks,
     Plan,
-    Run,
+    RunStamp,
     Tensors,
     UnmaskRequest,
     UserError,
@@ -35,7 +35,7 @@ from fluffle.schemas import (
 from fluffle.schemas.masking import Member, Sealed, fixed, info, mask, mask_sum, public_key
 from fluffle.worker.services.outgoing import outgoing
 
-RUN = Run(run_id="ward-1", run_started=1, epoch=1)
+RUN = RunStamp(run_id="ward-1", run_started=1, epoch=1)
 WEIGHTS: Tensors = {
     "trainable/0": np.linspace(-0.4, 0.4, 12, dtype=np.float32).reshape(3, 4),
     "trainable/1": np.zeros(5),
@@ -57,7 +57,7 @@ def experiment(**tables: Any) -> Experiment:
     return Experiment.model_validate(given | tables)
 
 
-def update(client: int, base_version: int = 0, run: Run = RUN, turn: int = 0) -> ClientUpdate:
+def update(client: int, base_version: int = 0, run: RunStamp = RUN, turn: int = 0) -> ClientUpdate:
     """A delta that is another for every client, as a client has it before it masks it."""
     rng = np.random.default_rng([client, base_version])
     turn = turn or client + 1

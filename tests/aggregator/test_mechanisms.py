@@ -16,7 +16,7 @@ from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.private import GRID
 from fluffle.aggregator.strategies.registry import make_strategy, protected
-from fluffle.schemas import ClientUpdate, Experiment, Run, UserError
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, UserError
 
 KEY = bytes(range(32))
 Matrix = np.ndarray[Any, np.dtype[np.float64]]
@@ -103,7 +103,7 @@ def test_a_noisy_sum_has_no_bit_below_the_grid() -> None:
 
 def update(delta: Matrix) -> ClientUpdate:
     return ClientUpdate(
-        run=Run(run_id="run", run_started=1, epoch=1),
+        run=RunStamp(run_id="run", run_started=1, epoch=1),
         **{"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0, "worker": "w"},
         **{"sends": "delta", "examples": 7, "tensors": {"trainable/0": delta}},
     )

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.coordinator.norms import Measured, norms_of
-from fluffle.schemas import ClientUpdate, Run, Tensors, decode, encode
+from fluffle.schemas import ClientUpdate, RunStamp, Tensors, decode, encode
 
 MODEL: Tensors = {
     "trainable/0": np.full(20_000, 0.5, np.float32),
@@ -32,7 +32,7 @@ def test_a_measured_length_counts_only_for_the_model_from_which_it_was_measured(
 
 def test_no_message_can_claim_a_length() -> None:
     update = ClientUpdate(
-        run=Run(run_id="r", run_started=0, epoch=1),
+        run=RunStamp(run_id="r", run_started=0, epoch=1),
         update_id="u",
         client="0",
         turn=1,

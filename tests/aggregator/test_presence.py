@@ -9,9 +9,9 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.schemas import Event, Experiment, Run
+from fluffle.schemas import Event, Experiment, RunStamp
 
-RUN = Run(run_id="run", run_started=0, epoch=1)
+RUN = RunStamp(run_id="run", run_started=0, epoch=1)
 
 
 def joined(worker: str, slots: int | None = 4) -> Event:

@@ -20,7 +20,7 @@ from fluffle.aggregator.mechanisms.noise import from_seed
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.display import print_summary
-from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, Run, Tensors, UserError
+from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, RunStamp, Tensors, UserError
 from fluffle.schemas.aggregation import strategies
 
 KEY = b"ab" * 16
@@ -36,7 +36,7 @@ def experiment(strategy: str = "fedbuff", **privacy: float) -> Experiment:
 
 def update(delta: Tensors, examples: int = 7) -> ClientUpdate:
     return ClientUpdate(
-        run=Run(run_id="run", run_started=1, epoch=1),
+        run=RunStamp(run_id="run", run_started=1, epoch=1),
         **{"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0, "worker": "w"},
         **{"sends": "delta", "examples": examples, "tensors": delta},
     )
@@ -256,7 +256,7 @@ def test_what_may_have_broken_it_is_said_beside_epsilon(tmp_path: Path) -> None:
     assert initial.startswith("epsilon does not include the data from which version 0 was trained")
     # When a training fails and a deadline closes a version
     failed = ClientFailed(
-        run=Run(run_id="run", run_started=1, epoch=1),
+        run=RunStamp(run_id="run", run_started=1, epoch=1),
         **{"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0, "worker": "w"},
         reason="the training diverged",
     )

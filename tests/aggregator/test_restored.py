@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.coordinator.admission import finite, restored
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors, transforms
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, transforms
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.transforms import Draws
 
@@ -25,7 +25,7 @@ def sent(tables: list[dict[str, Any]]) -> tuple[Experiment, Tensors]:
 
 def reason_for(experiment: Experiment, tensors: Tensors) -> str | None:
     update = ClientUpdate(
-        run=Run(run_id="run", run_started=1, epoch=1),
+        run=RunStamp(run_id="run", run_started=1, epoch=1),
         **{"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0, "worker": "w"},
         **{"sends": "delta", "examples": 1, "tensors": tensors},
     )

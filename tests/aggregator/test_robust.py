@@ -22,7 +22,7 @@ from fluffle.aggregator.strategies.norm_bounding import NormBounding
 from fluffle.aggregator.strategies.optimizers import Adaptive, Sgd, adam
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.strategies.sorting import Sorter, block_length
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors, UserError
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, UserError
 from tests.aggregator.test_coordinator import Driver, none, only, weights
 
 Floats = NDArray[np.float32]
@@ -38,7 +38,7 @@ each_rule = pytest.mark.parametrize("name", sorted(RULES))
 
 def update_of(values: Floats, turn: int) -> ClientUpdate:
     return ClientUpdate(
-        run=Run(run_id="r", run_started=0, epoch=1),
+        run=RunStamp(run_id="r", run_started=0, epoch=1),
         update_id=f"u{turn}",
         client="c",
         turn=turn,

@@ -15,10 +15,10 @@ from fluffle.aggregator.strategies.fedavg import FedAvg
 from fluffle.aggregator.strategies.fednova import FedNova
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.strategies.scaffold import Scaffold
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
 from fluffle.schemas.tensors import group, spec
 
-RUN = Run(run_id="r", run_started=0, epoch=1)
+RUN = RunStamp(run_id="r", run_started=0, epoch=1)
 CLIENTS = 20
 
 

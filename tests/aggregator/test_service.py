@@ -36,7 +36,7 @@ from fluffle.schemas import (
     GlobalModel,
     Message,
     Plan,
-    Run,
+    RunStamp,
     Tensors,
     UserError,
     decode,
@@ -166,7 +166,7 @@ def test_bad_messages_are_rejected_with_a_reason_and_the_run_goes_on(tmp_path: P
             return [update]
         nan = {"trainable/0": np.full(1000, np.nan, np.float32)}
         short = {"trainable/0": np.ones(999, np.float32)}
-        other = Run(run_id="other", run_started=1, epoch=1)
+        other = RunStamp(run_id="other", run_started=1, epoch=1)
         bad = [
             Envelope(b"\x00garbage" * update.turn, "client-update"),
             envelope(GlobalModel(run=update.run, version=update.turn, plan=PLAN, tensors=WEIGHTS)),
@@ -416,7 +416,7 @@ def test_evaluations_are_recorded_and_end_the_run_at_its_target(tmp_path: Path) 
         experiment={"versions": 1000, "target_accuracy": 0.5}, evaluation={"every_updates": 1}
     )
 
-    def measured(run: Run, version: int) -> Evaluation:
+    def measured(run: RunStamp, version: int) -> Evaluation:
         metrics = {"accuracy": min(1.0, version / 10)}
         return Evaluation(run=run, version=version, worker="e", metrics=metrics, examples=10)
 

@@ -36,11 +36,11 @@ from fluffle.aggregator.strategies.optimizers import (
 )
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.strategies.staleness import constant, hinge, polynomial
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
 from fluffle.schemas.codec import pack, unpack
 
 Floats = NDArray[np.float32]
-RUN = Run(run_id="r", run_started=0, epoch=1)
+RUN = RunStamp(run_id="r", run_started=0, epoch=1)
 STRATEGIES: dict[str, Strategy] = {
     "fedavg": FedAvg("examples"),
     "fedavg-uniform": FedAvg("uniform"),

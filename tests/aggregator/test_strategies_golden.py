@@ -16,12 +16,12 @@ import pytest
 
 from fluffle.aggregator.strategies.base import broadcast_of
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.schemas import ClientUpdate, Experiment, Run, Tensors
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
 from fluffle.schemas.aggregation import strategies
 
 GOLDEN = Path(__file__).parent / "golden"
 STORIES = sorted(path.stem for path in GOLDEN.glob("*.json"))
-RUN = Run(run_id="golden", run_started=0, epoch=1)
+RUN = RunStamp(run_id="golden", run_started=0, epoch=1)
 
 
 def tensors_of(story: dict[str, Any], values: dict[str, list[float]]) -> Tensors:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.wal import Log, examine_log
+from fluffle.aggregator.ledger.wal import LogState, examine_log
 
 FRAME = 24 + 4096
 
@@ -40,8 +40,8 @@ def change(database: Path, at: int, data: bytes) -> None:
 
 
 def test_a_whole_log_has_nothing_wrong(database: Path) -> None:
-    assert examine_log(database) == Log()
-    assert examine_log(database.with_name("no such")) == Log()
+    assert examine_log(database) == LogState()
+    assert examine_log(database.with_name("no such")) == LogState()
     assert rows(database) == 10
 
 
@@ -61,7 +61,7 @@ def test_a_flip_before_the_last_transaction_is_damage(database: Path, within: in
 def test_a_last_transaction_that_lacks_a_sector_is_torn(database: Path) -> None:
     size = database.with_name("db-wal").stat().st_size
     change(database, size - FRAME - 1024, b"\1" * 512)
-    assert examine_log(database) == Log(torn=True)
+    assert examine_log(database) == LogState(torn=True)
     assert rows(database) == 9
 
 
@@ -77,7 +77,7 @@ def test_what_is_left_of_a_torn_transaction_behind_later_ones_is_no_damage(
         content[: -FRAME * 15] + bytes(FRAME) + content[-FRAME * 14 :]
     )
     again = database.with_name("again")
-    assert examine_log(again) == Log(torn=True)
+    assert examine_log(again) == LogState(torn=True)
     with sqlite3.connect(again, isolation_level=None) as db:
         assert db.execute("SELECT COUNT(*) FROM t").fetchone() == (10,)
         db.execute("DELETE FROM t WHERE i = 1")
@@ -94,5 +94,5 @@ def test_a_header_that_is_not_as_it_was_written_is_damage(database: Path) -> Non
 def test_a_transaction_that_was_not_committed_is_nothing_wrong(database: Path) -> None:
     wal = database.with_name("db-wal")
     wal.write_bytes(wal.read_bytes()[:-FRAME])
-    assert examine_log(database) == Log()
+    assert examine_log(database) == LogState()
     assert rows(database) == 9

@@ -10,9 +10,9 @@ import numpy as np
 
 from fluffle.aggregator.coordinator.effects import Fold, MakeVersion
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.schemas import Assignment, ClientFailed, Evaluation, Experiment, Run
+from fluffle.schemas import Assignment, ClientFailed, Evaluation, Experiment, RunStamp
 
-RUN = Run(run_id="run", run_started=1000, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1000, epoch=1)
 #: (turn, client, base version, staleness, worker, response in seconds), by version.
 FOLDS = {
     1: [(1, "0", 0, 0, "w1", 4.0), (2, "1", 0, 0, "w2", 8.0)],

@@ -26,7 +26,7 @@ from fluffle.schemas import (
     Event,
     GlobalModel,
     Message,
-    Run,
+    RunStamp,
     encode,
 )
 from fluffle.schemas.codec import SCHEMA_VERSION
@@ -177,7 +177,7 @@ class Attacker:
 
     def _runs(self) -> Iterator[Hostile]:
         yield self._message(self._elsewhere(), "unknown_run")
-        run = Run(run_id=f"other-{self._random.random()}", run_started=2**53, epoch=2**53)
+        run = RunStamp(run_id=f"other-{self._random.random()}", run_started=2**53, epoch=2**53)
         yield self._message(self.good(run=run), "unknown_run")
         measured = {"version": 0, "worker": "w", "metrics": {"accuracy": 1.0}, "examples": 1}
         yield self._message(Evaluation(run=run, **measured), "unknown_run")
@@ -246,7 +246,7 @@ class Attacker:
     # ---- helpers
 
     def _elsewhere(self) -> ClientUpdate:
-        run = Run(run_id=f"elsewhere-{self._random.random()}", run_started=1, epoch=1)
+        run = RunStamp(run_id=f"elsewhere-{self._random.random()}", run_started=1, epoch=1)
         return self.good(run=run, update_id=f"{run.run_id}:1:0")
 
     def _head(self) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from fluffle.aggregator.coordinator.admission import restored
-from fluffle.schemas import ClientUpdate, Run, Tensors, transforms
+from fluffle.schemas import ClientUpdate, RunStamp, Tensors, transforms
 from fluffle.schemas.steps import UpdateStep
 from fluffle.schemas.tensors import Spec, spec
 
@@ -53,7 +53,7 @@ def test_any_numbers_are_restored_to_finite_ones_or_refused(name: str) -> None:
     wanted, draw, outcomes = transforms.sent_spec(steps, MODEL), random.Random(0), set()
     for _ in range(1000):
         update = ClientUpdate(
-            run=Run(run_id="r", run_started=1, epoch=1),
+            run=RunStamp(run_id="r", run_started=1, epoch=1),
             **{"update_id": "r:1:0", "client": "0", "turn": 1, "base_version": 0},
             **{"worker": "w", "sends": "delta", "examples": 1},
             tensors=tensors_of(wanted, draw),

@@ -18,7 +18,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.helper.ledger import HelperLedger
 from fluffle.helper.service import HelperService, check_helper_key, own_helper, working
-from fluffle.schemas import Experiment, Masks, Message, Run, UnmaskRequest, UserError, encode
+from fluffle.schemas import Experiment, Masks, Message, RunStamp, UnmaskRequest, UserError, encode
 from fluffle.schemas.masking import (
     Member,
     Sealed,
@@ -32,7 +32,7 @@ from fluffle.schemas.masking import (
 )
 
 WORDS = 7
-RUN = Run(run_id="ward-1", run_started=1, epoch=1)
+RUN = RunStamp(run_id="ward-1", run_started=1, epoch=1)
 EXPERIMENT_TABLES: dict[str, Any] = {
     "experiment": {"name": "ward"},
     "secure_aggregation": {"min_clients": 3, "max_weight": 4},
@@ -77,7 +77,7 @@ def members(key: str, *turns: int) -> list[Member]:
     return [member(key, turn, 1 + turn % 4) for turn in turns]
 
 
-def asked(members: list[Member], run: Run = RUN, words: int = WORDS) -> UnmaskRequest:
+def asked(members: list[Member], run: RunStamp = RUN, words: int = WORDS) -> UnmaskRequest:
     return UnmaskRequest.of(run, 1, words, members)
 
 
@@ -135,7 +135,7 @@ def test_what_its_operator_does_not_allow_is_refused_and_uses_nothing_up(
 ) -> None:
     key = helped.helper.public_key
     good = members(key, 1, 2, 3)
-    foreign = Run(run_id="other-1", run_started=1, epoch=1)
+    foreign = RunStamp(run_id="other-1", run_started=1, epoch=1)
     longer = "ward-2-20261231-235959-00ff"
     wrong = {
         "at least 3": asked(good[:2]),
@@ -146,7 +146,7 @@ def test_what_its_operator_does_not_allow_is_refused_and_uses_nothing_up(
         "runs named ward": asked([member(key, n, run_id="other-1") for n in (1, 2, 3)], foreign),
         "for runs named ward": asked(
             [member(key, n, run_id=longer) for n in (1, 2, 3)],
-            Run(run_id=longer, run_started=1, epoch=1),
+            RunStamp(run_id=longer, run_started=1, epoch=1),
         ),
         "cannot be decrypted": asked(good, words=WORDS + 1),
         "seed cannot be": asked([*good[:2], member(key, 3, fewest=2)]),

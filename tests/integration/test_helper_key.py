@@ -13,7 +13,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.commands.app import app
 from fluffle.helper.ledger import HelperLedger
-from fluffle.schemas import Experiment, GlobalModel, Plan, Run, UserError
+from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError
 from fluffle.schemas.key_file import private_key
 from fluffle.schemas.masking import signer_key
 from fluffle.site_folder import Invitation
@@ -39,7 +39,7 @@ def model(key: str | None) -> GlobalModel:
             **asked,
         }
     )
-    run = Run(run_id="run", run_started=1, epoch=1)
+    run = RunStamp(run_id="run", run_started=1, epoch=1)
     plan = Plan.of(experiment, "delta", helper_key=key)
     tensors = {"trainable/0": np.zeros(3, np.float32)}
     return GlobalModel(run=run, version=0, plan=plan, tensors=tensors)

@@ -11,7 +11,7 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.broker.admin.node import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.schemas import Experiment, GlobalModel, Plan, Run
+from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
 from tests.integration.processes import (
     PATIENCE_S,
     Start,
@@ -125,7 +125,7 @@ def test_a_run_is_not_ended_by_the_task_of_one_that_was_stopped_before_it(
     port = RabbitMQBroker(rabbitmq.url, federation).aggregator()
     assert port.lead(PATIENCE_S)
     theirs = Experiment.model_validate({"task": {"name": "theirs.py:Theirs"}})
-    run, plan = Run(run_id="theirs", run_started=1, epoch=1), Plan.of(theirs, "delta")
+    run, plan = RunStamp(run_id="theirs", run_started=1, epoch=1), Plan.of(theirs, "delta")
     tensors = {"trainable/0": np.zeros(3, np.float32)}
     port.publish_model(Envelope.of(GlobalModel(run=run, version=3, plan=plan, tensors=tensors)))
     port.close()

@@ -24,7 +24,7 @@ from fluffle.schemas import (
     Masks,
     Message,
     Plan,
-    Run,
+    RunStamp,
     Tensors,
     UnmaskRequest,
     decode,
@@ -65,7 +65,7 @@ def arrays(draw: st.DrawFn) -> Array:
 
 
 tensor_maps = st.dictionaries(keys, arrays(), max_size=5)
-runs = st.builds(Run, run_id=names, run_started=counts, epoch=counts)
+runs = st.builds(RunStamp, run_id=names, run_started=counts, epoch=counts)
 
 
 @st.composite
@@ -267,7 +267,7 @@ def test_the_hash_of_tensors_tells_names_dtypes_shapes_order_and_values_apart() 
 
 @given(runs, counts, counts)
 def test_headers_order_models_by_start_epoch_version_and_attempt(
-    run: Run, version: int, attempt: int
+    run: RunStamp, version: int, attempt: int
 ) -> None:
     plan = Plan.of(Experiment(), "delta")
     model = GlobalModel(run=run, version=version, attempt=attempt, plan=plan, tensors={})
@@ -285,7 +285,7 @@ def test_headers_that_are_not_ours_have_no_order(value: object) -> None:
 
 
 def test_a_message_with_a_field_out_of_bounds_cannot_even_be_made() -> None:
-    run = Run(run_id="r", run_started=0, epoch=0)
+    run = RunStamp(run_id="r", run_started=0, epoch=0)
     for bad in ({"slots": -1}, {"slots": True}, {"client": "a b"}, {"peak_rss_mb": float("nan")}):
         with pytest.raises(ValueError):
             Event.model_validate({"run": run, "kind": "joined", "worker": "w", **bad})

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from fluffle.schemas import Experiment, GlobalModel, Plan, Run, decode, encode
+from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, decode, encode
 
 
 def read(toml: str) -> Experiment:
@@ -217,7 +217,7 @@ def test_the_longest_allow_list_fits_into_a_message() -> None:
     names = [f"{number:04}".ljust(64, "x") for number in range(500)]
     experiment = Experiment.model_validate({"participation": {"residents": names}})
     # When their plan travels
-    run = Run(run_id="run", run_started=1, epoch=1)
+    run = RunStamp(run_id="run", run_started=1, epoch=1)
     model = GlobalModel(run=run, version=0, plan=Plan.of(experiment, "delta"), tensors={})
     arrived = decode(encode(model))
     # Then it arrives whole

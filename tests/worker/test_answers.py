@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, Run, Tensors, UserError
+from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, Tensors, UserError
 from fluffle.worker.services.answers import Account, make_update
 from fluffle.worker.services.turn import Train
 from fluffle.worker.training.trained import Trained
 
-RUN = Run(run_id="r", run_started=0, epoch=1)
+RUN = RunStamp(run_id="r", run_started=0, epoch=1)
 MODEL: Tensors = {"trainable/0": np.zeros(3, np.float32)}
 
 

@@ -8,16 +8,16 @@ import pytest
 
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.schemas import Evaluation, Experiment, GlobalModel, Plan, Run
+from fluffle.schemas import Evaluation, Experiment, GlobalModel, Plan, RunStamp
 from fluffle.worker.services.evaluator import Cadence, EvaluatorService
 from fluffle.worker.training.per_plan import make_trainer
 
 PATIENCE_S = 60.0
-RUN = Run(run_id="run", run_started=1, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 PLAN = Plan.of(Experiment.model_validate({"task": {"name": "digits-lr", "clients": 4}}), "delta")
 
 
-def last(attempt: int, run: Run = RUN) -> GlobalModel:
+def last(attempt: int, run: RunStamp = RUN) -> GlobalModel:
     return GlobalModel(run=run, version=7, attempt=attempt, final=True, plan=PLAN, tensors={})
 
 

@@ -20,7 +20,7 @@ from fluffle.aggregator.coordinator.admission import finite
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.plugins.user_code import give
-from fluffle.schemas import ClientUpdate, Experiment, Plan, Run, Tensors, UserError, transforms
+from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, UserError, transforms
 from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.tensors import spec, tensors_sha256
 from fluffle.worker.services.answers import delta
@@ -33,7 +33,7 @@ from tests.worker.models import APPLICATIONS, BATCH, EXAMPLES, IDS, MODELS, task
 
 pytestmark = [pytest.mark.tensorflow]
 
-RUN = Run(run_id="r", run_started=0, epoch=1)
+RUN = RunStamp(run_id="r", run_started=0, epoch=1)
 UPDATE = [{"kind": "top_k", "share": 0.5}, {"kind": "quantise", "bits": 8}]
 ALL = MODELS | APPLICATIONS
 #: Another kind has the same layers or numbers, and is smaller.

@@ -7,13 +7,13 @@ import pytest
 
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.schemas import SCHEMA_VERSION, Assignment, Run, UserError, encode
+from fluffle.schemas import SCHEMA_VERSION, Assignment, RunStamp, UserError, encode
 from fluffle.worker.services.incoming import why_no_model
 from fluffle.worker.services.worker import WorkerService
 from tests.worker.sharing import shared
 
 TURN = Assignment(
-    run=Run(run_id="run", run_started=1, epoch=1),
+    run=RunStamp(run_id="run", run_started=1, epoch=1),
     **{"assignment_id": "run:1:c", "client": "c", "turn": 1, "version": 0},
 )
 

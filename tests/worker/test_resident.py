@@ -25,7 +25,7 @@ from fluffle.schemas import (
     GlobalModel,
     Message,
     Plan,
-    Run,
+    RunStamp,
     UserError,
 )
 from fluffle.schemas.codec import unpack
@@ -132,7 +132,7 @@ class Scripted:
             self.error = error
 
     def publish(self, version: int, attempt: int = 0, epoch: int = 1, **changes: Any) -> None:
-        run = Run(run_id=changes.pop("run_id", "run"), run_started=1, epoch=epoch)
+        run = RunStamp(run_id=changes.pop("run_id", "run"), run_started=1, epoch=epoch)
         plan = Plan.of(changes.pop("experiment", experiment()), "delta")
         fields = {"tensors": WEIGHTS, **changes}
         model = GlobalModel(run=run, version=version, attempt=attempt, plan=plan, **fields)

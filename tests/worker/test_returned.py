@@ -14,7 +14,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Delivery, Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.schemas import Assignment, Experiment, Run
+from fluffle.schemas import Assignment, Experiment, RunStamp
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
@@ -84,7 +84,7 @@ def test_a_training_longer_than_the_brokers_timeout_is_done_once(
 
 def test_what_is_asked_anew_is_trained_anew() -> None:
     # Given a turn that was answered
-    turns, run = ReturnedTurns(), Run(run_id="run", run_started=1, epoch=1)
+    turns, run = ReturnedTurns(), RunStamp(run_id="run", run_started=1, epoch=1)
     turn = Assignment(run=run, assignment_id="run:1:0", client="0", turn=1, version=0)
     envelope = Envelope.of(turn)
     assert turns.begin(turn, Delivery(envelope, 0, 1)) is None

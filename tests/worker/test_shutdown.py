@@ -12,7 +12,7 @@ import pytest
 
 from fluffle.broker import Closed, Envelope
 from fluffle.broker.embedded import EmbeddedBroker, EmbeddedWorkerPort
-from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, Run
+from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.worker import WorkerService
@@ -20,7 +20,7 @@ from fluffle.worker.training.per_plan import make_trainer
 from tests.worker.sharing import shared
 
 PATIENCE_S = 60.0
-RUN = Run(run_id="run", run_started=1, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 
 
 def until(true: Callable[[], bool]) -> None:

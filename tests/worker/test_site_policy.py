@@ -25,7 +25,7 @@ from fluffle.schemas import (
     GlobalModel,
     Message,
     Plan,
-    Run,
+    RunStamp,
     Tensors,
     UserError,
     encode,
@@ -38,7 +38,7 @@ from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import DAY_S, HOUR_S, Gate
 from fluffle.worker.site.policy import SitePolicy
 
-RUN = Run(run_id="run", run_started=1, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 STEPS = [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 2.0}]
 NOON = 1_800_000_000.0
 

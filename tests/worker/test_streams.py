@@ -19,7 +19,7 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.plugins.user_code import load_module
-from fluffle.schemas import ClientUpdate, Experiment, Plan, Run, Tensors, decode, transforms
+from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, decode, transforms
 from fluffle.schemas.tensors import spec
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.devices import Devices
@@ -215,7 +215,7 @@ def test_rounding_at_a_site_is_right_on_average_over_versions() -> None:
     back = []
     for version in range(100):
         update = ClientUpdate(
-            run=Run(run_id="run", run_started=1, epoch=1),
+            run=RunStamp(run_id="run", run_started=1, epoch=1),
             **{"update_id": "u", "client": "lab-3", "turn": 1, "base_version": version},
             **{"worker": "lab-3", "sends": "delta", "examples": 1},
             tensors={"trainable/0": delta},

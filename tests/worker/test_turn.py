@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluffle.schemas import Assignment, ClientUpdate, Experiment, GlobalModel, Plan, Run
+from fluffle.schemas import Assignment, ClientUpdate, Experiment, GlobalModel, Plan, RunStamp
 from fluffle.worker.services.answers import delta
 from fluffle.worker.services.simulated import SimulatedDevices
 from fluffle.worker.services.turn import (
@@ -29,11 +29,11 @@ from fluffle.worker.services.turn import (
 )
 
 
-def run(started: int = 10, epoch: int = 2) -> Run:
-    return Run(run_id=f"run-{started}", run_started=started, epoch=epoch)
+def run(started: int = 10, epoch: int = 2) -> RunStamp:
+    return RunStamp(run_id=f"run-{started}", run_started=started, epoch=epoch)
 
 
-def turn(run: Run, version: int = 5, exact: bool = False) -> Assignment:
+def turn(run: RunStamp, version: int = 5, exact: bool = False) -> Assignment:
     return Assignment(
         run=run,
         assignment_id="a",
@@ -44,7 +44,7 @@ def turn(run: Run, version: int = 5, exact: bool = False) -> Assignment:
     )
 
 
-def model(run: Run, version: int = 5, final: bool = False) -> GlobalModel:
+def model(run: RunStamp, version: int = 5, final: bool = False) -> GlobalModel:
     plan = Plan.of(Experiment(), "delta")
     return GlobalModel(run=run, version=version, final=final, plan=plan, tensors={})
 

@@ -8,7 +8,7 @@ import pytest
 from fluffle.aggregator.presence import SILENT_S, Presence
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.schemas import Experiment, GlobalModel, Plan, Run, encode
+from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, encode
 from fluffle.schemas.codec import pack, unpack
 from fluffle.worker.services.incoming import tell_no_model
 
@@ -16,7 +16,7 @@ from fluffle.worker.services.incoming import tell_no_model
 def of_a_later_release() -> Envelope:
     """A model whose plan has a key that was not there yet."""
     model = GlobalModel(
-        run=Run(run_id="run", run_started=1, epoch=1),
+        run=RunStamp(run_id="run", run_started=1, epoch=1),
         version=3,
         plan=Plan.of(Experiment(), "delta"),
         tensors={"trainable/0": np.zeros(3, np.float32)},

@@ -12,13 +12,13 @@ import pytest
 
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.schemas import Experiment, GlobalModel, Plan, Run
+from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
 from fluffle.schemas.messages import order
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
 
-RUN = Run(run_id="run", run_started=1_795_410_451_550, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1_795_410_451_550, epoch=1)
 
 
 def real(version: int) -> Envelope:

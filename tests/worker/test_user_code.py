@@ -24,7 +24,7 @@ from fluffle.schemas import (
     Experiment,
     GlobalModel,
     Plan,
-    Run,
+    RunStamp,
     Tensors,
     UserError,
 )
@@ -37,7 +37,7 @@ from fluffle.worker.services.slot import Slot, SlotContext
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.tasks.registry import load_task
 
-RUN = Run(run_id="run", run_started=1, epoch=1)
+RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 WEIGHTS = {"trainable/0": np.zeros(2, np.float32)}
 EXPERIMENT = Experiment.model_validate(
     {

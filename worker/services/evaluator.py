@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from fluffle.broker import Envelope, WorkerPort
-from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, Run
+from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
 from fluffle.schemas.errors import contained, describe
 from fluffle.worker.services.answers import evaluation_of, failed_update, initial_update, measured
 from fluffle.worker.services.client_state import ClientStates
@@ -33,7 +33,7 @@ class Cadence:
         self._version = -1
         self._has_test = False
         self._updates = 0
-        self._ended: tuple[Run, int] | None = None
+        self._ended: tuple[RunStamp, int] | None = None
 
     def knows(self, model: GlobalModel) -> bool:
         """Returns whether this evaluator has seen a model of this run."""

@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import DecodeError, Event, GlobalModel
-from fluffle.schemas.messages import Run, order
+from fluffle.schemas.messages import RunStamp, order
 
 _log = logging.getLogger(__name__)
 
@@ -46,9 +46,9 @@ def tell_no_model(port: WorkerPort, envelope: Envelope, worker: str) -> None:
     """Log why a message is not a readable model, and send the reason to the aggregator."""
     why = why_no_model(envelope)
     _log.warning(why)
-    sent: dict[str, Any] = {key: envelope.headers.get(key) for key in Run.model_fields}
+    sent: dict[str, Any] = {key: envelope.headers.get(key) for key in RunStamp.model_fields}
     with suppress(ValidationError):  # the headers may not come from an aggregator
-        event = Event(run=Run.model_validate(sent), kind="unable", worker=worker, reason=why)
+        event = Event(run=RunStamp.model_validate(sent), kind="unable", worker=worker, reason=why)
         port.emit(Envelope.of(event))
 
 

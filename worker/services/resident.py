@@ -37,7 +37,7 @@ from fluffle.schemas import (
     GlobalModel,
     Message,
     Plan,
-    Run,
+    RunStamp,
     Tensors,
     UserError,
 )
@@ -333,7 +333,7 @@ class ResidentService(Service):
             self._behind = max(self._behind, order(newest.headers)[2:])
         return self._port.bytes_up - before
 
-    def _newest(self, run: Run) -> Envelope | None:
+    def _newest(self, run: RunStamp) -> Envelope | None:
         """Returns the newest model, or None if that model belongs to another run."""
         newest = self._port.newest_model()
         is_known = newest is not None and newest.headers.get("run_id") == run.run_id

@@ -30,7 +30,7 @@ from fluffle.schemas import (
     Message,
     NewerSchema,
     Plan,
-    Run,
+    RunStamp,
     UserError,
 )
 from fluffle.schemas.errors import contained
@@ -255,7 +255,7 @@ class Slot:
                 envelope = self._port.wait_model(newest, _LOOK_UP_S) or envelope
         return None
 
-    def _wait_for_device(self, next_start: Callable[[float], float], run: Run) -> bool:
+    def _wait_for_device(self, next_start: Callable[[float], float], run: RunStamp) -> bool:
         now = max(0.0, time.time() - run.run_started / 1000)
         start = next_start(now)
         return start < math.inf and self._live(start - now, run)
@@ -364,7 +364,7 @@ class Slot:
         passed, self._free_since = now - self._free_since, now
         return passed
 
-    def _is_over(self, run: Run) -> bool:
+    def _is_over(self, run: RunStamp) -> bool:
         """Returns whether an answer is useless, because this run has ended or has a newer
         leader.
         """
@@ -378,13 +378,13 @@ class Slot:
         newest = self._port.newest_model()
         return newest.model() if newest else None
 
-    def _rest(self, run: Run) -> None:
+    def _rest(self, run: RunStamp) -> None:
         """Wait between two turns if trainings have failed, or if the plan sets a pause."""
         rest = min(_LONGEST_REST_S, _REST_S * 2**self._failures) if self._failures else 0.0
         self._wait(rest)
         self._live(self._pause_s - rest, run)
 
-    def _live(self, seconds: float, run: Run) -> bool:
+    def _live(self, seconds: float, run: RunStamp) -> bool:
         """Wait for a time that the run's plan defines. Returns False if the run ends or gets a
         newer leader before the time has passed.
         """
@@ -395,7 +395,7 @@ class Slot:
             seconds -= _PAUSE_LOOK_UP_S
         return True
 
-    def _is_past(self, run: Run) -> bool:
+    def _is_past(self, run: RunStamp) -> bool:
         """Returns whether turns of this leader are outdated, because a run has ended or a newer
         leader exists.
         """

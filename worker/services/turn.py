@@ -32,7 +32,15 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan, Run, Tensors, UserError
+from fluffle.schemas import (
+    Assignment,
+    ClientUpdate,
+    GlobalModel,
+    Plan,
+    RunStamp,
+    Tensors,
+    UserError,
+)
 from fluffle.schemas.messages import order
 from fluffle.worker.devices import DeviceOutcome, pause_s
 from fluffle.worker.training.trained import Job
@@ -244,7 +252,7 @@ def is_too_old(base: GlobalModel, run_id: str, version: int) -> bool:
     return beyond is not None and run_id == base.run.run_id and version - base.version > beyond
 
 
-def leadership(run: Run) -> tuple[int, int]:
+def leadership(run: RunStamp) -> tuple[int, int]:
     """Returns a key that sorts messages by their leader. Messages of a newer leader have a
     higher key.
     """

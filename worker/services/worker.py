@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from fluffle.broker import Closed, Envelope
-from fluffle.schemas import Event, GlobalModel, Run
+from fluffle.schemas import Event, GlobalModel, RunStamp
 from fluffle.worker.services.incoming import models
 from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated import describes_devices
@@ -112,7 +112,7 @@ class WorkerService(Service):
                 if not self._stay:
                     return
 
-    def _join(self, model: GlobalModel, before: Run | None) -> None:
+    def _join(self, model: GlobalModel, before: RunStamp | None) -> None:
         self._emit(model.run, kind="joined", slots=self._slots)
         _log.info("%s joined run %s with %d slots", self.worker_id, model.run.run_id, self._slots)
         known = before is not None and before.run_id == model.run.run_id
@@ -123,13 +123,13 @@ class WorkerService(Service):
                 "and false updates. To simulate devices, start the worker with --simulate-devices."
             )
 
-    def _tell(self, run: Run) -> None:
+    def _tell(self, run: RunStamp) -> None:
         """Report to the aggregator which trainings take long, or that this worker is alive."""
         for client in self._shared.at_work.news():
             kind = "joined" if client is None else "training"
             self._emit(run, kind=kind, client=client, slots=self._slots)
 
-    def _emit(self, run: Run, **about: Any) -> None:
+    def _emit(self, run: RunStamp, **about: Any) -> None:
         self._shared.port.emit(Envelope.of(Event(run=run, worker=self.worker_id, **about)))
 
     # ---- one slot

@@ -22,14 +22,14 @@ from fluffle.schemas import (
     Masks,
     Message,
     Plan,
-    Run,
+    RunStamp,
     UnmaskRequest,
     encode,
 )
 from fluffle.schemas.masking import Member
 
 HERE = Path(__file__).parent
-RUN = Run(run_id="run-1", run_started=1_700_000_000_000, epoch=3)
+RUN = RunStamp(run_id="run-1", run_started=1_700_000_000_000, epoch=3)
 #: As they were written down before a part of the examples was held out.
 EXPERIMENT = {
     "experiment": {"seed": 7},
