@@ -17,8 +17,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from fluffle.aggregator.coordinator.admission import OF_THEIR_TIME, REASONS, check_initial
@@ -177,8 +176,9 @@ class Leader:
         }:
             return True
         self._asked = None
-        with self._timed("fold"):
-            effects = self.coordinator.on_masks(masks, self._clock())
+        started = time.perf_counter()
+        effects = self.coordinator.on_masks(masks, self._clock())
+        self._timed("fold", started)
         self._execute(effects, None)
         return True
 
@@ -260,9 +260,9 @@ class Leader:
             # yet.
             self.pause()
             seen_in = "ledger"
-        since_ns = time.time_ns()
-        with self._timed("fold"):
-            effects = self.coordinator.on_update(message, seen_in, self._clock())
+        since_ns, started = time.time_ns(), time.perf_counter()
+        effects = self.coordinator.on_update(message, seen_in, self._clock())
+        self._timed("fold", started)
         self._traces.folded(message, envelope.headers, since_ns, effects)
         self._execute(effects, delivery)
 
@@ -328,8 +328,9 @@ class Leader:
                 if effect.model is not None:
                     self._ahead = self._envelope(effect.model)
                     self._port.send_ahead(self._ahead)
-                with self._timed("commit"):
-                    ledger.make_version(effect, self._unacked.sizes(), elapsed_s, keep)
+                started = time.perf_counter()
+                ledger.make_version(effect, self._unacked.sizes(), elapsed_s, keep)
+                self._timed("commit", started)
                 self._settle()
             case SaveBuffer():
                 ledger.save_buffer(effect, self._unacked.sizes(), elapsed_s)
@@ -341,8 +342,9 @@ class Leader:
                 # If there was no transaction before this publish, only this check detects a newer
                 # leader.
                 ledger.check_lead()
-                with self._timed("publish"):
-                    self._publish(model)
+                started = time.perf_counter()
+                self._publish(model)
+                self._timed("publish", started)
             case Assign(assignments, expires_s):
                 with self._traces.issuing(assignments) as envelopes:
                     self._port.assign(envelopes, expires_s)
@@ -351,13 +353,10 @@ class Leader:
                 self._settle()
                 self.outcome = status
 
-    @contextmanager
-    def _timed(self, stage: str) -> Iterator[None]:
-        started = time.perf_counter()
-        yield
-        passed = time.perf_counter() - started
+    def _timed(self, stage: str, started: float) -> None:
+        """Tell the observers how long a stage took. ``started``: by ``time.perf_counter``."""
         for timed in self._timers:
-            timed(stage, passed)
+            timed(stage, time.perf_counter() - started)
 
     def _hold(self, update_id: str, delivery: Delivery) -> None:
         if self._ledger.keeps_updates and update_id not in self._unacked:

@@ -63,7 +63,10 @@ class Envelope:
         """
         for array in (message.payload or {}).values():
             array.flags.writeable = False
-        return cls(message, message.type, message.message_id, {**message.headers(), **(more or {})})
+        headers = message.headers()
+        return cls(
+            message, message.type, message.message_id, {**headers, **more} if more else headers
+        )
 
     @property
     def body(self) -> Buffer:
@@ -76,11 +79,11 @@ class Envelope:
 
     def message(self) -> Message:
         """Returns the message. Decoded tensors are read-only views. Raises: DecodeError."""
-        return self._message
+        return self.content if isinstance(self.content, Message) else self._decoded
 
     @cached_property
-    def _message(self) -> Message:
-        return self.content if isinstance(self.content, Message) else decode(self.content)
+    def _decoded(self) -> Message:
+        return decode(self.body)
 
     def model(self) -> GlobalModel | None:
         """Returns the global model; None if the body does not match the headers."""

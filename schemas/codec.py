@@ -30,7 +30,7 @@ from pydantic import ValidationError
 
 from fluffle.schemas import formats
 from fluffle.schemas.errors import DecodeError, NewerSchema
-from fluffle.schemas.messages import TYPES, Message, RunStamp
+from fluffle.schemas.messages import TYPES, Message
 from fluffle.schemas.sizes import MIB
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
 
@@ -92,16 +92,10 @@ def encoded_size(message: Message) -> int:
 
 def _parts_of(message: Message) -> tuple[dict[str, Any], Tensors | None]:
     fields = {k: v for k, v in message.__dict__.items() if v is not None and k != "tensors"}
-    fields["run"] = _plain_run(message.run)
+    fields["run"] = message.run.__dict__
     if (plan := fields.get("plan")) is not None:
         fields["plan"] = plan.model_dump(mode="python", exclude_none=True)
     return {"schema": SCHEMA_VERSION, "type": message.type, **fields}, message.payload
-
-
-@lru_cache(maxsize=16)
-def _plain_run(run: RunStamp) -> dict[str, Any]:
-    """Returns a run's fields by name. They are cached, because all messages of a run have them."""
-    return run.model_dump(mode="python")
 
 
 def decode(body: Buffer) -> Message:
@@ -178,7 +172,7 @@ def _packed_head(head: Mapping[str, Any], tensors: Tensors, most: int) -> bytes:
     if len(tensors) > most:
         raise ValueError(f"there are {len(tensors)} tensors, but at most {most} are allowed")
     fields = _packed(head)[_map_header(len(head)) :]
-    table = _packed_table(tuple((key, dtype_name(a), a.shape) for key, a in tensors.items()))
+    table = _packed_table(tuple([(key, dtype_name(a), a.shape) for key, a in tensors.items()]))
     size = _map_header(len(head) + 3) + len(fields) + len(table)
     # What follows is bin8 (2 bytes), the padding, the key "data" (5) and its bin32 header (5).
     pad = -(size + 12) % _ALIGN

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from operator import index
 from typing import Annotated, Any, ClassVar, Literal, Self
 
@@ -104,7 +105,11 @@ class Message(_Strict):
     def headers(self) -> dict[str, int | str]:
         """AMQP headers, which are readable without decoding the body."""
         fields = self.__dict__
-        return self.run.__dict__ | {k: fields[k] for k in _SHOWN if fields.get(k) is not None}
+        headers = self.run.__dict__.copy()
+        for key in _SHOWN:
+            if key in fields and fields[key] is not None:
+                headers[key] = fields[key]
+        return headers
 
 
 class GlobalModel(Message):
@@ -365,6 +370,7 @@ def _member_name(line: str) -> tuple[str, str]:
     return update_id, client
 
 
+@lru_cache(maxsize=MOST_METRICS)
 def metric_name(text: str) -> str:
     """Returns this text in a form that messages allow as the name of a metric."""
     return re.sub(r"^\W|[^\w .,:;@%/()+*^~#-]", "_", text)[:64] or "_"

@@ -7,7 +7,7 @@ a message, or the result of a training::
 
     assigned ─(rest, availability)─> event: the turn fetches the newest model, its base
        begin ─(download)─(training)─> event: the loop waits for the real result here
-     trained ─(upload)─> event: submitted to the updates queue
+     trained ─(upload)─> event: sent to the aggregator
     a newer version makes the base too old ─> the training stops, and the turn continues now
     lost turns end in an event "lost", without real training, because no result is needed
 """
@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from fluffle.broker import Delivery, WorkerPort
 from fluffle.schemas import (
     Assignment,
     ClientFailed,
@@ -43,6 +42,7 @@ from fluffle.worker.services.answers import (
 from fluffle.worker.services.outgoing import upload_bytes
 from fluffle.worker.services.simulated import SimulatedDevices, end_of
 from fluffle.worker.services.turn import (
+    Actions,
     Available,
     Begin,
     Fetch,
@@ -52,7 +52,6 @@ from fluffle.worker.services.turn import (
     Stopped,
     Submit,
     Train,
-    Turn,
     Wait,
     is_newer,
     is_too_old,
@@ -71,9 +70,8 @@ if TYPE_CHECKING:
 class InFlight:
     """A client that has a turn, and the virtual time that this turn has reached."""
 
-    delivery: Delivery
     assignment: Assignment
-    steps: Turn
+    actions: Actions
     #: The time that the turn has reached, which may be later than the virtual clock.
     at: float
     #: Whether any virtual time has passed in the turn since its last event.
@@ -90,7 +88,7 @@ class InFlight:
 
 
 @dataclass(frozen=True, slots=True)
-class AtWork:
+class Stoppable:
     """A training that runs now, although its result is due at a later virtual time."""
 
     turn: InFlight
@@ -105,7 +103,6 @@ class Clients:
 
     def __init__(
         self,
-        port: WorkerPort,
         events: Events,
         trainings: Trainings,
         log: EventLog,
@@ -120,7 +117,6 @@ class Clients:
             the numbers of bytes that the client sent and received.
         meanwhile: a function that is called before the run waits for a training.
         """
-        self._port = port
         self._events = events
         self._pool = trainings.pool
         self._log = log
@@ -129,13 +125,13 @@ class Clients:
         self._submit = submit
         self._tell_lost = lost
         self._meanwhile = meanwhile
-        self._on_device = SimulatedDevices()
+        self._on_device = SimulatedDevices().train
         self._trainings = trainings
         self._counts = PerPlan(_counting)
         #: The time when each client's device is free again. A device does one turn at a time.
         self._free_at: dict[str, float] = {}
         #: The trainings in progress that a newer version may stop. The key is the client.
-        self._training: dict[str, AtWork] = {}
+        self._training: dict[str, Stoppable] = {}
         #: The newest model; None before version 0.
         self.model: GlobalModel | None = None
         #: The last model with which a device began a turn, and the numbers of bytes that a client
@@ -175,64 +171,59 @@ class Clients:
             at_work.base, at_work.turn.assignment.run.run_id, version
         )
 
-    def take(self, delivery: Delivery) -> None:
+    def take(self, assignment: Message) -> None:
         """Begin the turn that this message issues, at the present virtual time."""
-        assignment = delivery.envelope.message()
-        if not isinstance(assignment, Assignment):
-            self._port.ack(delivery)
-            return
-        steps = self._on_device(turn_of(assignment), assignment)
-        self._go_on(InFlight(delivery, assignment, steps, self._events.now), None)
+        assert isinstance(assignment, Assignment)
+        actions = turn_of(assignment, self._on_device)
+        self._go_on(InFlight(assignment, actions, self._events.now), None)
 
     def _go_on(self, turn: InFlight, reply: Any) -> None:
-        """Carry out a turn's steps until the next event or the end of the turn."""
+        """Carry out a turn's actions until the next event or the end of the turn."""
         while True:
             try:
-                step = turn.steps.send(reply)
+                action = turn.actions.send(reply)
             except StopIteration:
                 self._end(turn)
                 return
             reply = None
-            match step:
-                case Fetch(seen):  # a model always arrives before its turns
-                    newer = self.model is not None and is_newer(self.model, seen)
-                    reply = self.model if newer else None
-                case Wait(seconds):
-                    turn.wait(seconds)
-                case Begin(model, outcome):
-                    self._begin(turn, model, outcome)
-                case Pause():
-                    pass  # ``_begin`` has already reserved this time
-                case Available(next_start):
-                    free = self.free_at(turn.assignment.client)
-                    start = next_start(max(turn.at, free))
-                    if start < turn.at + self._patience_s:
-                        self._later(turn, start, lambda: True)
-                        return
-                    reply = False  # the turn expires in the queue
-                case Initialise():
-                    self._initialise(turn, step)
+            # ``match`` with classes is slower than these comparisons.
+            if isinstance(action, Fetch):  # a model always arrives before its turns
+                if self.model is not None and is_newer(self.model, action.seen):
+                    reply = self.model
+            elif isinstance(action, Wait):
+                turn.wait(action.seconds)
+            elif isinstance(action, Pause):
+                pass  # ``_begin`` has already reserved this time
+            elif isinstance(action, Available):
+                start = action.next_start(max(turn.at, self.free_at(turn.assignment.client)))
+                if start < turn.at + self._patience_s:
+                    self._later(turn, start, lambda: True)
                     return
-                case Train(assignment, model):
-                    examples = self._counts.of(model.plan)(assignment.client)
-                    seconds = step.takes_s(examples)
-                    turn.wait(seconds)
-                    if step.needed:
-                        self._train(turn, step, seconds, examples)
-                        return
-                case Submit() | Report():
-                    # If the answer is due now and no other event is, answer without an event.
-                    if turn.waited and not self._events.is_next(turn.at):
-                        self._later(turn, turn.at, partial(self._answer, turn, step))
-                        return
-                    self._answer(turn, step)
+                reply = False  # the turn expires in the queue
+            elif isinstance(action, Begin):
+                self._begin(turn, action.model, action.outcome)
+            elif isinstance(action, Train):
+                examples = self._counts.of(action.model.plan)(turn.assignment.client)
+                seconds = action.takes_s(examples)
+                turn.wait(seconds)
+                if action.needed:
+                    self._train(turn, action, seconds, examples)
+                    return
+            elif isinstance(action, Initialise):
+                self._initialise(turn, action)
+                return
+            elif turn.waited and not self._events.is_next(turn.at):
+                self._later(turn, turn.at, partial(self._answer, turn, action))
+                return
+            else:  # the answer is due now and no other event is, so it needs no event
+                self._answer(turn, action)
 
     def _later(self, turn: InFlight, at: float, reply: Callable[[], Any]) -> int:
-        """Schedule the turn's next step, which gets this reply. Returns the event's number."""
+        """Schedule the turn's next action, which gets this reply. Returns the event's number."""
         turn.at, turn.waited = at, False
         return self._events.at(at, lambda: self._go_on(turn, reply()))
 
-    # ---- steps
+    # ---- actions
 
     def _begin(self, turn: InFlight, model: GlobalModel, outcome: DeviceOutcome) -> None:
         client, number = turn.assignment.client, turn.assignment.turn
@@ -290,7 +281,7 @@ class Clients:
         event = self._later(turn, trained_at, trained)
         if step.model.plan.stops_beyond is not None:
             client = step.assignment.client
-            self._training[client] = AtWork(turn, step.model, event, training)
+            self._training[client] = Stoppable(turn, step.model, event, training)
 
     def _answer(self, turn: InFlight, step: Submit | Report) -> None:
         answer: ClientUpdate | ClientFailed
@@ -313,9 +304,7 @@ class Clients:
         self._submit(answer)
 
     def _end(self, turn: InFlight) -> None:
-        if turn.answered or turn.begun is None:
-            self._port.ack(turn.delivery)
-        else:
+        if turn.begun is not None and not turn.answered:
             self._events.at(turn.at, partial(self._lost, turn, turn.begun))
 
     def _lost(self, turn: InFlight, begun: Begun) -> None:
@@ -324,7 +313,6 @@ class Clients:
         self._log.note("lost", client=client, turn=number, where=where)
         sent = begun.upload if where == "upload" else 0
         self._tell_lost(f"lost_{where}", sent, begun.download)
-        self._port.ack(turn.delivery)
 
 
 def _counting(plan: Plan) -> Callable[[str], int]:

@@ -102,12 +102,15 @@ class EventLog:
 
     def write(self) -> None:
         """Write the events since the last call."""
-        events, self._events = self._events, []
-        for at, event, fields in events:
-            line = {"at": round(at, 6), "event": event}
-            line = line | fields | line
-            parts = [f'"{name}":{_text(value)}' for name, value in line.items()]
-            self._file.write(f"{{{','.join(parts)}}}\n")
+        lines = []
+        for at, event, fields in self._events:
+            lines.append(f'{{"at":{_text(round(at, 6))},"event":"{event}"')
+            for name, value in fields.items():
+                if name != "at" and name != "event":
+                    lines.append(f',"{name}":{_text(value)}')
+            lines.append("}\n")
+        self._events.clear()
+        self._file.write("".join(lines))
 
     def close(self) -> None:
         """Write the last events, and close the file."""

@@ -4,13 +4,13 @@ trainings run together.
 
 from __future__ import annotations
 
-import dataclasses
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from fluffle.aggregator.coordinator.norms import Measured
 from fluffle.schemas import ClientUpdate, Tensors, UserError
@@ -29,7 +29,6 @@ from fluffle.worker.services.answers import (
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.turn import Train
 from fluffle.worker.training.per_plan import PerPlan, make_trainer
-from fluffle.worker.training.seeds import Streams
 from fluffle.worker.training.trained import LocalTrainer, Trained
 
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ _SMALL_MODEL = 4 * MIB
 Made = tuple[ClientUpdate, Tensors]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Begun:
     """The moment when a simulated device has started a turn, and the outcome of the turn."""
 
@@ -55,7 +54,7 @@ class Begun:
     upload: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Training:
     """A client's training in virtual time. This object makes the update from the trained
     weights.
@@ -74,14 +73,9 @@ class Training:
         diverged.
         """
         step, plan = self.step, self.step.model.plan
-        trained = dataclasses.replace(trained, seconds=self.seconds)
+        trained.seconds = self.seconds
         account = Account(WORKER, 0.0, payload_bytes(step.model.tensors))
-        turn = step.assignment
-        # Everybody who knows the seed can compute this noise, so the noise protects no data. A
-        # simulation does not need this protection.
-        streams = Streams(plan.seed, turn.client, turn.turn, step.model.version)
-        noise = partial(streams.generator, "noise")
-        update, kept = make_update(step, trained, state, account, noise)
+        update, kept = make_update(step, trained, state, account, self._noise)
         more: dict[str, Any] = {}
         if self.measures and not (plan.update or plan.secure):
             more["tensors"] = Measured(update.tensors, step.model.tensors, plan.sends)
@@ -90,8 +84,13 @@ class Training:
             more["slot_s"] = self.trained_at + upload_s - self.begun.at
         return update.model_copy(update=more), kept
 
+    def _noise(self) -> np.random.Generator:
+        # Everybody who knows the seed can compute this noise, so the noise protects no data. A
+        # simulation does not need this protection.
+        return self.step.job(None).streams(self.step.model.plan.seed).generator("noise")
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(slots=True)
 class Waited:
     """A submitted training. The simulation can wait for the result, or drop it."""
 

@@ -1,9 +1,8 @@
 """Runs an experiment under a virtual clock. A loop of events drives the services of a real run.
 
-The aggregator's service, the embedded broker, the messages, the strategies, the turns and the
-trainers are the same as in any run. Only time is simulated. The event loop sets the clock to the
-time of the next event, and runs this event. ``fluffle.simulation.clients`` describes the events of
-a turn.
+The aggregator's service, the messages, the strategies, the turns and the trainers are the same as
+in any run. Only time and the transport are simulated. The event loop sets the clock to the time of
+the next event, and runs this event. ``fluffle.simulation.clients`` describes the events of a turn.
 
 Events with the same time happen in the order in which they were scheduled, and before the
 aggregator's timers. The result does not depend on which thread trains which client. So the same
@@ -19,14 +18,14 @@ from typing import TYPE_CHECKING
 
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
-from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.helper.service import own_helper
-from fluffle.schemas import Experiment, GlobalModel, Message, Plan, UserError
+from fluffle.schemas import Experiment, GlobalModel, Plan, UserError
 from fluffle.schemas.devices import DevicesTable
 from fluffle.simulation.clients import Clients
 from fluffle.simulation.events import Clock, EventLog, Events
 from fluffle.simulation.pool import Job, Pool
+from fluffle.simulation.port import DirectPort
 from fluffle.simulation.recorded import EVENTS, Recorded
 from fluffle.simulation.trainings import WORKER, Trainings
 from fluffle.worker.devices.availability import next_start
@@ -39,11 +38,6 @@ from fluffle.worker.training.per_plan import PerPlan, make_trainer
 
 if TYPE_CHECKING:
     from fluffle.worker.training.trained import LocalTrainer
-
-
-#: The number of slots of the run's only worker. The number is practically unlimited, because the
-#: worker simulates the devices of all clients, and takes all turns at once.
-_NO_LIMIT = 2**31
 
 
 class VirtualRun:
@@ -62,27 +56,22 @@ class VirtualRun:
         """
         self.clock = Clock()
         experiment = run.experiment
-        broker = self._broker = EmbeddedBroker(self.clock)
-        self._aggregator = broker.aggregator()
+        broker = EmbeddedBroker(self.clock)
+        self._port = DirectPort(broker)
         #: The run's own helper for secure aggregation, or None. The helper uses random masks, which
         #: do not change the result, because masks cancel in the sum.
         self._helper = own_helper(experiment, broker, run.folder)
         self.service = AggregatorService(
             replace(run, clock="virtual", now=self.clock),
-            self._aggregator,
+            self._port,
             arrival=self._arrival,
             absent=self._absent,
             helper_key=self._helper.public_key if self._helper else None,
         )
         self._experiment = experiment
-        self._port = broker.worker(WORKER, _NO_LIMIT)
         self._slots = slots
         self._trainers = trainers
         self._events = Events(self.clock)
-        #: Whether the services have work to do, because the last event has sent a message, or
-        #: because a timer is due.
-        self._stirred = True
-        self._newest: Envelope | None = None
         self._cadence = Cadence()
         self._states = states or ClientStates()
         self._stop = threading.Event()
@@ -105,27 +94,25 @@ class VirtualRun:
         """Run the experiment to its end. Returns "finished", "failed", "aborted" or "stopped".
         Raises: UserError.
         """
-        self._aggregator.lead(0.0)
+        self._port.lead(0.0)
         self.service.begin()
         log = EventLog(self._folder / EVENTS, self.clock)
         pool = Pool(lambda: PerPlan(self._trainers), self._slots)
         measures = self._experiment.admission.norm_factor > 0
         trainings = Trainings(pool, self._states, Recorded(self._folder), measures)
         clients = self._clients = Clients(
-            self._port,
             self._events,
             trainings,
             log,
             patience_s=self._experiment.longest_turn_s,
-            submit=self._submit,
+            submit=self._port.submit,
             lost=self.service.record_lost,
             meanwhile=lambda: self._meanwhile(log),
         )
         try:
             self._settle(clients, pool, log)
             while self.service.outcome is None and not self._stop.is_set():
-                self._advance()
-                if self._stirred:
+                if self._advance():
                     self._settle(clients, pool, log)
         finally:
             log.close()
@@ -139,20 +126,21 @@ class VirtualRun:
 
     # ---- the loop
 
-    def _advance(self) -> None:
-        """Set the clock to the time of the next event or timer, and run what is due then."""
+    def _advance(self) -> bool:
+        """Set the clock to the time of the next event or timer, and run the event. Returns whether
+        the aggregator has work to do now.
+        """
         timer, due = self.service.call_at, self._events.next_at
         if due <= timer and due < float("inf"):
-            self._stirred = False
             self._events.advance()
-            return
-        self._stirred = True
+            return bool(self._port.answers)
         if timer == float("inf"):
             raise UserError(
                 "the run cannot continue: no client will be available again "
                 "(devices.availability), and there is no deadline"
             )
         self.clock.jump(timer)
+        return True
 
     def _settle(self, clients: Clients, pool: Pool, log: EventLog) -> None:
         """Handle all messages, timers, new turns and models that are due now."""
@@ -161,16 +149,12 @@ class VirtualRun:
             busy = False
             while self._pump():
                 pass
-            model = self._new_model()
-            if model is not None:
-                log.note("version", version=model.version, updates=model.updates, final=model.final)
-                clients.give(model)
-                if self._cadence.due(model):
-                    self._evaluate(model, pool, log)
-            turns = self._broker.assignments
-            while turns and (delivery := self._port.receive_assignment(0.0)) is not None:
+            model = self._port.model
+            if model is not None and model is not clients.model:
+                self._begin_version(model, clients, pool, log)
+            while self._port.turns:
                 busy = True
-                clients.take(delivery)
+                clients.take(self._port.turns.popleft())
 
     def _meanwhile(self, log: EventLog) -> None:
         """The run must now wait for a training. Meanwhile, do work that can be done at any time."""
@@ -182,7 +166,7 @@ class VirtualRun:
         """Let the services do one step of their work. Returns False if nothing is due."""
         if self._helper is not None:
             return self.service.pump(0.0) or self._helper.pump(0.0)
-        due = self._broker.updates or self.service.call_at <= self.clock.now
+        due = self._port.answers or self.service.call_at <= self.clock.now
         return bool(due) and self.service.pump(0.0)
 
     def _arrival(self, client: str, now: float) -> float:
@@ -219,18 +203,15 @@ class VirtualRun:
             return 0.0
         return clients.free_at(client)
 
-    def _submit(self, message: Message) -> None:
-        self._port.submit(Envelope.of(message))
-        self._stirred = True
-
     # ---- models
 
-    def _new_model(self) -> GlobalModel | None:
-        envelope = self._port.newest_model()
-        if envelope is None or envelope is self._newest:
-            return None
-        self._newest = envelope
-        return envelope.model()
+    def _begin_version(
+        self, model: GlobalModel, clients: Clients, pool: Pool, log: EventLog
+    ) -> None:
+        log.note("version", version=model.version, updates=model.updates, final=model.final)
+        clients.give(model)
+        if self._cadence.due(model):
+            self._evaluate(model, pool, log)
 
     def _evaluate(self, model: GlobalModel, pool: Pool, log: EventLog) -> None:
         def work(trainers: PerPlan[LocalTrainer]) -> tuple[dict[str, float], int]:
@@ -247,7 +228,7 @@ class VirtualRun:
             self._cadence.measured(evaluation)
             version = {"version": model.version}
             log.note("evaluated", **(version | evaluation.metrics | version))
-            self._submit(evaluation)
+            self._port.submit(evaluation)
 
         self._events.at(self.clock.now, evaluated)
 

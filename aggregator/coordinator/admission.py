@@ -1,8 +1,8 @@
 """Decides whether the aggregator accepts a message. Each kind of message has a list of checks.
+``update_admission`` has the checks of updates, which also depend on the state of the run.
 
 A check has a name and a function that returns True if the message must be rejected. The name of the
-first check that returns True is the reason for the rejection. Cheap checks come first, and checks
-that read every value come last.
+first check that returns True is the reason for the rejection.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
@@ -26,7 +25,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import INITIALISE, FromWorker, assignment_id, resident_update_id
 from fluffle.schemas.steps import UpdateStep
-from fluffle.schemas.tensors import Array, Spec, is_float, spec
+from fluffle.schemas.tensors import Array, Spec, is_float
 
 #: Every reason to reject a message, with its meaning.
 REASONS: Mapping[str, str] = {
@@ -111,44 +110,6 @@ class Rules:
     code: Path | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class RunState:
-    """What admission needs to know about a run. All these facts can change during the run."""
-
-    version: int
-    #: False while the run is ending.
-    running: bool
-    #: The expected names, dtypes and shapes.
-    expected: Spec
-    turns: Turns
-    #: For each site, the newest base version of its counted updates.
-    residents: Mapping[str, int]
-    #: The largest number of training examples that an update may report.
-    most_examples: float
-    #: Whether all values of an update are within ±``LIMIT``.
-    is_finite: Callable[[ClientUpdate], bool]
-
-
-_OfUpdate = Callable[[ClientUpdate, Rules, RunState], bool]
-
-UPDATE_CHECKS: Sequence[tuple[str, _OfUpdate]] = (
-    ("unknown_run", lambda u, rules, _: u.run.run_id != rules.run.run_id),
-    ("not_allowed", lambda u, rules, _: _is_stranger(u, rules)),
-    ("forged", lambda u, rules, _: not _is_itself(u, rules)),
-    ("wrong_kind", lambda u, rules, _: u.sends != rules.sends),
-    ("no_examples", lambda u, *_: u.examples < 1),
-    ("too_many_examples", lambda u, _, now: u.examples > now.most_examples),
-    ("unknown_version", lambda u, _, now: u.base_version > now.version),
-    ("too_stale", lambda u, rules, now: _is_too_stale(u, rules, now)),
-    ("wrong_shape", lambda u, rules, now: _spec_differs(u, rules, now)),
-    ("not_finite", lambda u, _, now: not now.is_finite(u)),
-    ("late", lambda u, _, now: not (now.running and now.turns.in_time(u, now.version))),
-    ("superseded", lambda u, _, now: now.turns.superseded(u)),
-    ("repeated", lambda u, _, now: u.base_version <= now.residents.get(u.client, -1)),
-    ("in_buffer", lambda u, _, now: now.turns.has_its_sum(u)),
-    ("too_soon", lambda u, _, now: now.turns.too_soon(u, now.version)),
-)
-
 INITIAL_CHECKS: Sequence[tuple[str, Callable[[ClientUpdate, Rules], bool]]] = (
     ("unknown_run", lambda u, rules: u.run.run_id != rules.run.run_id),
     ("forged", lambda u, rules: not _answers_initialise(u, rules)),
@@ -161,8 +122,8 @@ OF_THE_MODEL = ("wrong_kind", "no_model", "not_finite")
 
 FAILURE_CHECKS: Sequence[tuple[str, Callable[[ClientFailed, Rules], bool]]] = (
     ("unknown_run", lambda f, rules: f.run.run_id != rules.run.run_id),
-    ("not_allowed", lambda f, rules: _is_stranger(f, rules)),
-    ("forged", lambda f, rules: not _is_itself(f, rules)),
+    ("not_allowed", lambda f, rules: is_stranger(f, rules)),
+    ("forged", lambda f, rules: not is_itself(f, rules)),
 )
 
 EVALUATION_CHECKS: Sequence[tuple[str, Callable[[Evaluation, RunStamp, int], bool]]] = (
@@ -248,25 +209,17 @@ def _bounded(array: Array) -> bool:
         return array.size == 0 or (float(array.min()) > -LIMIT and float(array.max()) < LIMIT)
 
 
-def _is_stranger(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
+def is_stranger(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
+    """Returns whether the message is from a site that the run does not list."""
     return not message.client.isdecimal() and message.client not in rules.residents
 
 
-def _is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
+def is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
     """Returns whether the client exists and the update's id belongs to this client."""
     name = message.client
     if name.isdecimal() and not (str(int(name)) == name and int(name) < rules.clients):
         return False
     return own_id(message.update_id, rules.run.run_id, name, message.turn, message.base_version)
-
-
-def _is_too_stale(update: ClientUpdate, rules: Rules, now: RunState) -> bool:
-    staleness = now.version - update.base_version
-    return rules.max_staleness is not None and staleness > rules.max_staleness
-
-
-def _spec_differs(update: ClientUpdate, rules: Rules, now: RunState) -> bool:
-    return spec(update.tensors) != transforms.sent_spec(rules.steps, now.expected, rules.code)
 
 
 def _answers_initialise(update: ClientUpdate, rules: Rules) -> bool:

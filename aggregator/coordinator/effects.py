@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Self
 
 from fluffle.aggregator.strategies.base import State
@@ -17,7 +17,7 @@ from fluffle.schemas import (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Fold:
     """The facts that the ledger stores about an update that was added to the buffer. The ledger
     does not store the update's tensors.
@@ -39,16 +39,23 @@ class Fold:
 
     @classmethod
     def of(
-        cls, update: ClientUpdate, staleness: int, norms: Mapping[str, float] | None = None
+        cls, update: ClientUpdate, staleness: int, norms: dict[str, float] | None = None
     ) -> Self:
         """Returns the facts that the ledger stores about this update."""
-        fields = update.__dict__  # reading them one by one takes three times as long
-        values = {name: fields[name] for name in _OF_UPDATE}
-        return cls(**values, staleness=staleness, norms=dict(norms or {}))
-
-
-#: The fields that are copied from the message.
-_OF_UPDATE = [f.name for f in fields(Fold) if f.name not in ("staleness", "norms")]
+        return cls(
+            update.update_id,
+            update.client,
+            update.turn,
+            update.base_version,
+            staleness,
+            update.examples,
+            update.worker,
+            update.metrics,
+            update.train_s,
+            update.slot_s,
+            update.received_bytes,
+            norms or {},
+        )
 
 
 @dataclass(frozen=True, slots=True)

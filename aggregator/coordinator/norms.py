@@ -12,9 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
 from math import isfinite, sqrt
-from statistics import median
 from typing import Any
 
 import numpy as np
@@ -22,7 +20,7 @@ from numpy.typing import NDArray
 
 from fluffle.aggregator.coordinator.admission import LIMIT
 from fluffle.aggregator.coordinator.effects import Fold
-from fluffle.aggregator.strategies.fold import blocks, squared_norm
+from fluffle.aggregator.strategies.fold import Sum, blocks, squared_norm
 from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
 from fluffle.schemas.tensors import Array, is_float
@@ -43,6 +41,8 @@ _BLOCK = 8192
 #: The number of values in one call of NumPy. These values need 1 MiB, so temporary arrays stay
 #: small.
 _AT_ONCE = 32 * _BLOCK
+#: The name of the numbers of examples. No group of tensors can have this name.
+_EXAMPLES = "/examples"
 
 
 class Measured(dict[str, Array]):
@@ -55,17 +55,19 @@ class Measured(dict[str, Array]):
 
     def __init__(self, tensors: Tensors, model: Tensors, sends: str) -> None:
         super().__init__(tensors)
-        self._sends, self._model = sends, model
+        self._sends = sends
+        #: The model's tensors on which the lengths depend.
+        self._bases = [(key, model.get(key)) for key in self if not _is_delta(key, sends)]
         self._norms = norms_of(tensors, model, sends)
 
     def norms(self, model: Tensors, sends: str) -> dict[str, float] | None:
         """Returns the same lengths as ``norms_of``. Returns None if the stored lengths belong to
         another model.
         """
-        same = sends == self._sends and all(
-            _is_delta(key, sends) or model.get(key) is self._model.get(key) for key in self
-        )
-        return self._norms if same else None
+        for key, base in self._bases:
+            if model.get(key) is not base:
+                return None
+        return self._norms if sends == self._sends else None
 
 
 def norms_of(tensors: Tensors, model: Tensors, sends: str) -> dict[str, float]:
@@ -120,24 +122,24 @@ class Recent:
         ``VERSIONS`` versions count.
         """
         self._table = table
-        self._versions = deque(versions, VERSIONS)
+        #: For each version: the numbers of examples (``_EXAMPLES``) and the norms of each group.
+        self._versions: deque[dict[str, Sum]] = deque(map(_columns, versions), VERSIONS)
         self._limits: dict[str, float] = {}
         self._model_length: float | None = None
 
     def add(self, folds: Sequence[Fold]) -> None:
         """Add the updates of a new version."""
-        self._versions.append([fold for fold in folds if fold.turn > 0])
+        self._versions.append(_columns([fold for fold in folds if fold.turn > 0]))
         self._limits.clear()
         self._model_length = None
 
     def most_examples(self) -> float:
         """Returns the largest number of training examples that an update may report."""
         most, factor = float(self._table.max_examples), self._table.examples_factor
-        if factor and "examples" not in self._limits:
-            known = [fold.examples for fold in self._folds()]
-            relative = factor * median(known) if len(known) >= ENOUGH else most
-            self._limits["examples"] = min(most, relative)
-        return self._limits.get("examples", most)
+        if factor and _EXAMPLES not in self._limits:
+            median = self._median(_EXAMPLES)
+            self._limits[_EXAMPLES] = most if median is None else min(most, factor * median)
+        return self._limits.get(_EXAMPLES, most)
 
     def bounds(self, norms: Mapping[str, float], model: Tensors) -> bool:
         """Returns whether the L2 norms of an update's tensors prove that all values are finite and
@@ -154,23 +156,35 @@ class Recent:
         )
 
     def _limit(self, group: str, tensors: Tensors, model: Tensors) -> float:
-        key = f"{group}/"
-        if key not in self._limits:
-            known = [fold.norms[group] for fold in self._folds() if group in fold.norms]
-            size = sum(a.size for k, a in tensors.items() if k.startswith(key))
-            scale = self._length(model) + sqrt(size)
-            self._limits[key] = (
-                max(self._table.norm_factor * median(known), _ALWAYS * scale)
-                if len(known) >= ENOUGH
-                else _AT_FIRST * scale
+        if group not in self._limits:
+            size = sum(a.size for k, a in tensors.items() if k.startswith(f"{group}/"))
+            scale, median = self._length(model) + sqrt(size), self._median(group)
+            self._limits[group] = (
+                _AT_FIRST * scale
+                if median is None
+                else max(self._table.norm_factor * median, _ALWAYS * scale)
             )
-        return self._limits[key]
+        return self._limits[group]
 
     def _length(self, model: Tensors) -> float:
         if self._model_length is None:
             floats = [array for array in model.values() if is_float(array)]
-            self._model_length = sqrt(sum(map(squared_norm, floats)))
+            self._model_length = sqrt(sum([_squared(array, None) for array in floats]))
         return self._model_length
 
-    def _folds(self) -> Iterable[Fold]:
-        return chain.from_iterable(self._versions)
+    def _median(self, name: str) -> float | None:
+        """Returns the median of a column in the last versions; None if there are too few values."""
+        known = [version[name] for version in self._versions if name in version]
+        if sum(map(len, known)) < ENOUGH:
+            return None
+        values = np.sort(np.concatenate(known))
+        return float(values[(len(values) - 1) // 2] + values[len(values) // 2]) / 2
+
+
+def _columns(folds: Sequence[Fold]) -> dict[str, Sum]:
+    """Returns the updates' numbers of examples, and their norms for each group of tensors."""
+    columns: dict[str, list[float]] = {_EXAMPLES: [fold.examples for fold in folds]}
+    for fold in folds:
+        for group, norm in fold.norms.items():
+            columns.setdefault(group, []).append(norm)
+    return {name: np.array(values, np.float64) for name, values in columns.items()}

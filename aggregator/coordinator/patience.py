@@ -42,6 +42,7 @@ class Patience:
         self._most = in_flight + _REMEMBERED
         self._issued: dict[str, float] = {}
         self._took: deque[float] = deque(maxlen=WINDOW)
+        self._longest = 0.0
         #: The time in seconds after which a turn without an answer is a dropout.
         self.seconds = LONGEST_TURN_S if said is None else said
 
@@ -61,6 +62,9 @@ class Patience:
         began = self._issued.pop(assignment_id, None)
         if began is None:
             return
-        self._took.append(now - began)
-        if len(self._took) >= ENOUGH:
-            self.seconds = min(LONGEST_TURN_S, max(LEAST_S, FACTOR * max(self._took)))
+        took = self._took
+        longest_leaves = len(took) == WINDOW and took[0] == self._longest
+        took.append(now - began)
+        self._longest = max(took) if longest_leaves else max(self._longest, took[-1])
+        if len(took) >= ENOUGH:
+            self.seconds = min(LONGEST_TURN_S, max(LEAST_S, FACTOR * self._longest))

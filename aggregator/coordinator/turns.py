@@ -217,7 +217,7 @@ class Turns:
                     issued.append(self._open(client, version, now))
         issued += [self._add(assignment, now) for assignment in self._again]
         self._again.clear()
-        while sum(self._cohort.values()) + len(self.open) < wanted:
+        while len(self._in_buffer) + len(self.open) < wanted:
             chosen = self._choose(version, now, self._cohort) or self._absent(now)
             if not chosen:
                 self._waits = True

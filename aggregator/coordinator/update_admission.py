@@ -4,26 +4,26 @@ update's length.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.admission import (
-    UPDATE_CHECKS,
     Rules,
-    RunState,
     finite,
-    first_reason,
+    is_itself,
+    is_stranger,
     restored,
 )
 from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.effects import Checkpoint, Fold
 from fluffle.aggregator.coordinator.norms import Recent, norms_of
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.schemas import ClientUpdate, Experiment, RunStamp
+from fluffle.schemas import ClientUpdate, Experiment, RunStamp, transforms
+from fluffle.schemas.tensors import Spec, spec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Admitted:
     """An update that passed the checks. The client's steps, such as compression, are already
     reversed.
@@ -31,7 +31,7 @@ class Admitted:
 
     update: ClientUpdate
     #: The length of each group of its tensors, if ``admission.norm_factor`` needs it.
-    norms: Mapping[str, float]
+    norms: dict[str, float]
 
 
 class UpdateAdmission:
@@ -65,31 +65,66 @@ class UpdateAdmission:
         self, update: ClientUpdate, version: int, running: bool, buffer: Buffer, turns: Turns
     ) -> Admitted | str:
         """Returns the update if the next version may use it. Otherwise, returns the reason."""
-        expected, most = buffer.expected, self.recent.most_examples()
-        norms: dict[str, float] = {}
-
-        def is_finite(sent: ClientUpdate) -> bool:
-            if not self._measures or self.rules.steps:
-                return finite(sent.tensors)
-            # The tensors' lengths are needed later anyway, and they usually prove that all values
-            # are finite.
-            norms.update(norms_of(sent.tensors, buffer.model, self.rules.sends))
-            return self.recent.bounds(norms, buffer.model) or finite(sent.tensors)
-
-        moment = RunState(version, running, expected, turns, self.residents, most, is_finite)
-        reason = first_reason(UPDATE_CHECKS, update, self.rules, moment)
-        if reason is not None:
+        rules, model = self.rules, buffer.model
+        if reason := self._breaks_rules(update, version, buffer.expected):
             return reason
-        update, reason = restored(update, self.rules.steps, expected, self.rules.code)
+        # The tensors' lengths are needed later anyway, and they usually prove that all values are
+        # finite.
+        measures_now = self._measures and not rules.steps
+        norms = norms_of(update.tensors, model, rules.sends) if measures_now else {}
+        if not ((measures_now and self.recent.bounds(norms, model)) or finite(update.tensors)):
+            return "not_finite"
+        if reason := self._comes_at_wrong_time(update, version, running, turns):
+            return reason
+        update, reason = restored(update, rules.steps, buffer.expected, rules.code)
         if reason is not None:
             return reason
         if self._measures:
-            norms = norms or norms_of(update.tensors, buffer.model, self.rules.sends)
-            if self.recent.too_long(norms, update.tensors, buffer.model):
+            norms = norms or norms_of(update.tensors, model, rules.sends)
+            if self.recent.too_long(norms, update.tensors, model):
                 return "too_long"
         if not update.client.isdecimal():
             self.residents[update.client] = update.base_version
         return Admitted(update, norms)
+
+    def _breaks_rules(self, update: ClientUpdate, version: int, expected: Spec) -> str | None:
+        """Returns the reason for a rejection, if it is known without reading the values."""
+        rules, staleness = self.rules, version - update.base_version
+        if update.run.run_id != rules.run.run_id:
+            return "unknown_run"
+        if is_stranger(update, rules):
+            return "not_allowed"
+        if not is_itself(update, rules):
+            return "forged"
+        if update.sends != rules.sends:
+            return "wrong_kind"
+        if update.examples < 1:
+            return "no_examples"
+        if update.examples > self.recent.most_examples():
+            return "too_many_examples"
+        if staleness < 0:
+            return "unknown_version"
+        if rules.max_staleness is not None and staleness > rules.max_staleness:
+            return "too_stale"
+        if spec(update.tensors) != transforms.sent_spec(rules.steps, expected, rules.code):
+            return "wrong_shape"
+        return None
+
+    def _comes_at_wrong_time(
+        self, update: ClientUpdate, version: int, running: bool, turns: Turns
+    ) -> str | None:
+        """Returns the reason for a rejection, if a valid update cannot count now."""
+        if not (running and turns.in_time(update, version)):
+            return "late"
+        if turns.superseded(update):
+            return "superseded"
+        if update.base_version <= self.residents.get(update.client, -1):
+            return "repeated"
+        if turns.has_its_sum(update):
+            return "in_buffer"
+        if turns.too_soon(update, version):
+            return "too_soon"
+        return None
 
     def close_version(self, folds: Sequence[Fold]) -> None:
         """Record which updates the new version contains, so that later updates can be compared with

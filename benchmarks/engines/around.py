@@ -72,11 +72,9 @@ def measure(experiment: Experiment, shapes: Any) -> tuple[float, float, str]:
     times: list[tuple[float, float]] = []
 
     class Timed(VirtualRun):
-        def _new_model(self) -> Any:
-            model = super()._new_model()
-            if model is not None:
-                times.append((time.process_time(), time.thread_time()))
-            return model
+        def _begin_version(self, *arguments: Any) -> None:
+            times.append((time.process_time(), time.thread_time()))
+            super()._begin_version(*arguments)
 
     with tempfile.TemporaryDirectory() as folder:
         run = Timed(

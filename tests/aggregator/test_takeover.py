@@ -99,14 +99,14 @@ def test_what_is_too_long_is_known_again_after_a_restart(tmp_path: Path) -> None
         coordinator = federation.service.coordinator
         assert coordinator is not None
         recent = coordinator.admission.recent
-        known = [[fold.norms for fold in folds] for folds in recent._versions]
+        known = [{name: list(v) for name, v in columns.items()} for columns in recent._versions]
         bounds.append((known, recent.most_examples()))
         # When its aggregator dies
         federation.die()
         federation.start()
     # Then the next one knows the same of what came before
     assert bounds[0] == bounds[1]
-    assert sum(map(len, bounds[0][0])) >= 20
+    assert sum(len(columns["trainable"]) for columns in bounds[0][0]) >= 20
 
 
 def test_who_wants_no_bounds_has_none(tmp_path: Path) -> None:

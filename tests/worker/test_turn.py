@@ -13,13 +13,13 @@ from fluffle.schemas import Assignment, ClientUpdate, Experiment, GlobalModel, P
 from fluffle.worker.services.answers import delta
 from fluffle.worker.services.simulated import SimulatedDevices
 from fluffle.worker.services.turn import (
+    Action,
     Available,
     Begin,
     Fetch,
     Initialise,
     Pause,
     Report,
-    Step,
     Submit,
     Train,
     Wait,
@@ -89,12 +89,12 @@ class Script:
     """A driver that does nothing: it notes the steps, and replies with what it is given."""
 
     def __init__(self, models: list[GlobalModel | None], result: Any, in_time: bool = True) -> None:
-        self.steps: list[Step] = []
+        self.steps: list[Action] = []
         self._models = models
         self._result = result
         self._in_time = in_time
 
-    def __call__(self, step: Step) -> Any:
+    def __call__(self, step: Action) -> Any:
         self.steps.append(step)
         match step:
             case Fetch():
@@ -107,7 +107,7 @@ class Script:
                 return self._result
         return None
 
-    def kinds(self) -> list[type[Step]]:
+    def kinds(self) -> list[type[Action]]:
         return [type(step) for step in self.steps]
 
 
@@ -201,8 +201,7 @@ def test_whatever_the_replies_a_turn_sends_at_most_one_answer_for_a_model_that_i
     mine = turn(run(), exact=exact).model_copy(update={"turn": number})
     script = Script(models, ValueError("no") if fails else update(mine), in_time)
     # When it is driven to its end
-    turns = turn_of(mine)
-    drive(SimulatedDevices()(turns, mine) if simulated else turns, script)
+    drive(turn_of(mine, SimulatedDevices().train if simulated else None), script)
     # Then it has trained at most once, for a fetched model that is the turn's
     trained = [step for step in script.steps if isinstance(step, Train)]
     assert len(trained) <= 1

@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 _LOSSES = ("loss", f"{VALIDATION}loss")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Account:
     """Facts that an update reports in addition to the result of the training: the worker's name,
     times and traffic.

@@ -52,7 +52,7 @@ from fluffle.worker.services.masker import masked_later
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.services.simulated import describes_devices
 from fluffle.worker.services.site_states import SiteStates
-from fluffle.worker.services.turn import Fetch, Report, Step, Submit, Train, drive, turn_of
+from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.tasks.registry import open_data
 from fluffle.worker.tasks.task import Task
@@ -236,7 +236,7 @@ class ResidentService(Service):
         started = time.perf_counter()
         line = ""
 
-        def do(step: Step) -> Any:
+        def do(step: Action) -> Any:
             nonlocal line
             match step:
                 case Fetch():

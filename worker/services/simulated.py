@@ -7,14 +7,12 @@ whether the client sends false values. Turns without simulation do not use this 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Generator
 from functools import partial
-from typing import Any
 
-from fluffle.schemas import Assignment, ClientUpdate, Plan
+from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan
 from fluffle.schemas.devices import DevicesTable
 from fluffle.worker.devices import DeviceOutcome, Devices, as_sent
-from fluffle.worker.services import turn as steps
+from fluffle.worker.services import turn
 from fluffle.worker.services.answers import payload_bytes
 from fluffle.worker.services.outgoing import upload_bytes
 from fluffle.worker.training.per_plan import PerPlan
@@ -33,69 +31,58 @@ class SimulatedDevices:
         self._lost: Counter[str] = Counter()
         self._lost_for: tuple[str, int] | None = None
 
-    def __call__(self, turn: steps.Turn, assignment: Assignment) -> steps.Turn:
-        """Returns the steps of this turn as they happen on the client's simulated device."""
-        reply: Any = None
-        while True:
-            try:
-                step = turn.send(reply)
-            except StopIteration:
-                return
-            if isinstance(step, steps.Train):
-                reply = yield from self._train(step)
-                if reply is None:
-                    self._lost[assignment.assignment_id] += 1
-            else:
-                reply = yield step
+    def train(self, assignment: Assignment, model: GlobalModel) -> turn.Training:
+        """Train the client on its simulated device. Returns the reply to the action ``Train``, or
+        None if the device loses the turn.
+        """
+        result = yield from self._train(assignment, model.plan)
+        if result is None:
+            self._lost[assignment.assignment_id] += 1
+        return result
 
     def _lost_before(self, assignment: Assignment) -> int:
         version = assignment.run.run_id, assignment.version
         if version != self._lost_for:
             self._lost.clear()
             self._lost_for = version
-        return self._lost[assignment.assignment_id]
+        return self._lost.get(assignment.assignment_id, 0)
 
-    def _train(
-        self, step: steps.Train
-    ) -> Generator[steps.Step, Any, ClientUpdate | BaseException | steps.Stopped | None]:
-        """Train the client on its simulated device. Returns the reply to the step ``Train``, or
-        None if the device loses the turn.
-        """
-        client, plan = step.assignment.client, step.model.plan
+    def _train(self, assignment: Assignment, plan: Plan) -> turn.Training:
+        client = assignment.client
         try:
             devices = self._devices.of(plan)
-            lost_before = self._lost_before(step.assignment)
-            outcome = devices.outcome(client, step.assignment.turn, lost_before)
+            lost_before = self._lost_before(assignment)
+            outcome = devices.outcome(client, assignment.turn, lost_before)
         except Exception as error:  # for example, the plan's numbers are too large
             return error
-        if not (yield steps.Available(partial(devices.next_start, client))):
+        if not (yield turn.Available(partial(devices.next_start, client))):
             return None
-        model = yield from steps.newest_model(step.assignment)  # a newer model may have arrived
+        model = yield from turn.newest_model(assignment)  # a newer model may have arrived
         if model is None:
             return None
-        yield steps.Begin(model, outcome)
-        yield steps.Wait(outcome.download_s(payload_bytes(model.tensors)))
+        yield turn.Begin(model, outcome)
+        yield turn.Wait(outcome.download_s(payload_bytes(model.tensors)))
         if outcome.lost_at == "before_training":
             return None
-        result: ClientUpdate | BaseException | steps.Stopped | None = yield steps.Train(
-            step.assignment,
+        result: ClientUpdate | BaseException | turn.Stopped | None = yield turn.Train(
+            assignment,
             model,
             epochs=outcome.epochs,
             takes_s=outcome.train_s,
             as_sent=partial(as_sent, plan, client),
             needed=outcome.lost_at is None,
         )
-        if isinstance(result, steps.Stopped):
+        if isinstance(result, turn.Stopped):
             return result
         if isinstance(result, BaseException):
-            yield steps.Wait(0.0)
+            yield turn.Wait(0.0)
             return result
         if outcome.lost_at == "after_training":
             return None
         sent = (
             upload_bytes(plan, model.tensors) if result is None else payload_bytes(result.tensors)
         )
-        yield steps.Wait(outcome.upload_s(sent))
+        yield turn.Wait(outcome.upload_s(sent))
         return result if outcome.lost_at is None else None
 
 

@@ -110,9 +110,7 @@ class Slot:
         #: Set when the worker should stop.
         self._stop = worker.shutdown.told
         self._trainers = PerPlan(make_trainer)
-        self._about: steps.Decorator = (
-            SimulatedDevices() if worker.simulate_devices else steps.undecorated
-        )
+        self._on_device = SimulatedDevices().train if worker.simulate_devices else None
         self._failures = 0
         #: Whether the broker delivered the current turn before.
         self._came_back = False
@@ -194,7 +192,7 @@ class Slot:
         """Run the turn. Returns the message that was sent, or None if no message was sent."""
         sent: list[Message] = []
 
-        def do(step: steps.Step) -> Any:
+        def do(step: steps.Action) -> Any:
             match step:
                 case steps.Initialise(_, plan):
                     with self._span.start("initialise"):
@@ -218,7 +216,7 @@ class Slot:
                 case steps.Report(error, base_version):
                     sent.append(self._report(assignment, base_version, error))
 
-        steps.drive(self._about(steps.turn_of(assignment), assignment), do)
+        steps.drive(steps.turn_of(assignment, self._on_device), do)
         return sent[0] if sent else None
 
     # ---- steps

@@ -1,6 +1,6 @@
-"""Describes a client's turn as a generator of steps, without threads, sockets or clocks.
+"""Describes a client's turn as a generator of actions, without threads, sockets or clocks.
 
-A driver carries out the steps, and sends back the replies. There are three drivers: a worker's
+A driver carries out the actions, and sends back the replies. There are three drivers: a worker's
 slot, the simulator and a resident client::
 
     initialise ─> Initialise ─> Submit
@@ -11,7 +11,7 @@ slot, the simulator and a resident client::
                                                     ├─ stopped ───> Fetch again, for a newer one
                                                     └─ nothing ───> Pause ─> (end)
 
-    on a simulated device (``fluffle.worker.services.simulated``), these steps replace Train:
+    on a simulated device (``fluffle.worker.services.simulated``), these actions replace Train:
     Available ─> Fetch ─> Begin ─> Wait: download ─┬─> Train ─┬─> Wait: upload ─┬─> Train's reply
         └─ too late  └─ dropped                    └─ lost    └─ lost           └─ lost ─> nothing
 
@@ -48,7 +48,7 @@ from fluffle.worker.training.trained import Job
 Verdict = Literal["train", "wait", "drop"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Initialise:
     """Build the weights of version 0. The reply is an update with these weights, or the error that
     occurred.
@@ -58,7 +58,7 @@ class Initialise:
     plan: Plan
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Fetch:
     """Wait for a model that is newer than ``seen``. The reply is the newest model, or None if no
     newer model will arrive.
@@ -67,12 +67,12 @@ class Fetch:
     seen: GlobalModel | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Stopped:
     """A reply to ``Train``: the training was stopped, because its base version became too old."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Train:
     """Let the client train, starting from this model. The reply is the update, the error or
     ``Stopped``. If the update is not ``needed``, the reply can be None.
@@ -98,14 +98,14 @@ class Train:
         return Job(turn.client, turn.turn, self.epochs, state, self.model.version)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Submit:
     """Send this update as the turn's answer."""
 
     update: ClientUpdate
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Report:
     """Report to the aggregator that the training failed."""
 
@@ -113,14 +113,14 @@ class Report:
     base_version: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Pause:
     """Let the client rest for ``seconds`` after the turn."""
 
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Available:
     """Wait until the client's device can start the turn. The reply is False if the turn expires
     first.
@@ -132,7 +132,7 @@ class Available:
     next_start: Callable[[float], float]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Begin:
     """The simulated device starts the turn with this model. ``outcome`` says what will happen to
     the turn.
@@ -142,28 +142,33 @@ class Begin:
     outcome: DeviceOutcome
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Wait:
-    """Wait for ``seconds`` before the next step of the turn."""
+    """Wait for ``seconds`` before the next action of the turn."""
 
     seconds: float
 
 
-Step = Initialise | Fetch | Train | Submit | Report | Pause | Available | Begin | Wait
-#: A turn yields steps, and receives a reply to each. The steps' docstrings define the replies. If a
-#: docstring names no reply, the reply is None.
-Turn = Generator[Step, Any, None]
-#: A function that returns the same turn with an addition, such as a simulated device.
-Decorator = Callable[[Turn, Assignment], Turn]
+Action = Initialise | Fetch | Train | Submit | Report | Pause | Available | Begin | Wait
+#: A turn yields actions, and receives a reply to each. The actions' docstrings define the replies.
+#: If a docstring names no reply, the reply is None.
+Actions = Generator[Action, Any, None]
+#: The actions of a training. Their result is the reply to ``Train``.
+Training = Generator[Action, Any, ClientUpdate | BaseException | Stopped | None]
 
 
-def undecorated(turn: Turn, assignment: Assignment) -> Turn:
-    """Returns the turn unchanged."""
-    return turn
+def _train_at_once(assignment: Assignment, model: GlobalModel) -> Training:
+    result: ClientUpdate | BaseException | Stopped = yield Train(assignment, model)
+    return result
 
 
-def turn_of(assignment: Assignment) -> Turn:
-    """Returns the steps of the turn that an assignment asks for."""
+def turn_of(
+    assignment: Assignment, train: Callable[[Assignment, GlobalModel], Training] | None = None
+) -> Actions:
+    """Returns the actions of the turn that an assignment asks for. ``train``: how a simulated
+    device trains. Default: only the action ``Train``.
+    """
+    train = train or _train_at_once
     if assignment.kind == "initialise":
         if assignment.plan is None:
             yield Report(
@@ -175,7 +180,7 @@ def turn_of(assignment: Assignment) -> Turn:
     model = yield from newest_model(assignment)
     if model is None:
         return
-    while isinstance(result := (yield Train(assignment, model)), Stopped):
+    while isinstance(result := (yield from train(assignment, model)), Stopped):
         model = yield from newest_model(assignment, seen=model)
         if model is None:
             return
@@ -183,7 +188,7 @@ def turn_of(assignment: Assignment) -> Turn:
     yield from _answer(result, model.version)
 
 
-def _answer(result: ClientUpdate | BaseException | None, base_version: int) -> Turn:
+def _answer(result: ClientUpdate | BaseException | None, base_version: int) -> Actions:
     match result:
         case ClientUpdate():
             yield Submit(result)
@@ -193,7 +198,7 @@ def _answer(result: ClientUpdate | BaseException | None, base_version: int) -> T
 
 def newest_model(
     assignment: Assignment, seen: GlobalModel | None = None
-) -> Generator[Step, Any, GlobalModel | None]:
+) -> Generator[Action, Any, GlobalModel | None]:
     """Returns the model to train. Waits for a newer model if necessary. Returns None if the turn is
     no longer needed.
 
@@ -210,17 +215,17 @@ def newest_model(
     return None
 
 
-def drive(turn: Turn, do: Callable[[Step], Any]) -> None:
-    """Carry out the steps of a turn, one after the other. The caller waits until the turn has
+def drive(turn: Actions, do: Callable[[Action], Any]) -> None:
+    """Carry out the actions of a turn, one after the other. The caller waits until the turn has
     ended.
     """
     reply: Any = None
     while True:
         try:
-            step = turn.send(reply)
+            action = turn.send(reply)
         except StopIteration:
             return
-        reply = do(step)
+        reply = do(action)
 
 
 def verdict(assignment: Assignment, model: GlobalModel | None) -> Verdict:

@@ -10,7 +10,6 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -196,12 +195,14 @@ class ModelTrainer(ABC):
             )
         own = self._trying(lambda: self._algorithm.personal_model(after.keep))
         own = self._whole_of(own) if own else trained.tensors if personal else {}
-        return replace(
-            trained,
-            tensors=tensors,
-            metrics=trained.metrics | self._personal_metrics(turn.client, own),
+        return Trained(
+            tensors,
+            trained.examples,
+            trained.metrics | self._personal_metrics(turn.client, own),
+            trained.seconds,
             extra=after.send,
             state=after.keep | trained.state | personal,
+            finite=trained.finite,
         )
 
     def _personal_metrics(self, client: str, whole: Tensors) -> dict[str, float]:

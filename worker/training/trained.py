@@ -34,7 +34,7 @@ class Job:
         return Streams(seed, self.client, self.turn, self.version)
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Trained:
     """The result of one client's local training."""
 

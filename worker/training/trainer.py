@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
@@ -130,10 +129,11 @@ class Trainer(ModelTrainer):
         self._values.give(self._trying(lambda: self._algorithm.before(turn)))
         self._local_optimizer.begin(job)
         trained = self._train(self._whole_of(base, job.state), job)
-        trained = replace(trained, state=self._local_optimizer.kept())
+        trained.state = self._local_optimizer.kept()
         ended = self._ended(turn, trained)
-        seconds = time.perf_counter() - started
-        return replace(ended, state=ended.state | again, seconds=seconds)
+        ended.state |= again
+        ended.seconds = time.perf_counter() - started
+        return ended
 
     def _turn(self, base: Tensors, job: Job, again: Tensors) -> Turn:
         """Returns the turn for the algorithm.
@@ -157,9 +157,12 @@ class Trainer(ModelTrainer):
         weights, indices = self._checked(whole), self._indices_of(job.client)
         seeds = self._seeds(job, purpose)
         function, execution = self._training
+        counts = self._counts(len(indices), job)
         with execution.loop():
-            counts = tf.constant(self._counts(len(indices), job))
-            values, metrics = function(weights, tf.constant(indices), seeds, counts)
+            inputs = [tf.constant(indices, tf.int32), tf.constant(seeds), tf.constant(counts)]
+            # A usual call compares all inputs with the signature, which takes a sixth of a small
+            # client's time. ``_checked`` has already compared the weights.
+            values, metrics = function._call_flat([*weights, *inputs], function.captured_inputs)
         found = floats(metrics)
         self._check_inputs("dataset", indices, found)
         return Trained(self._named(values), len(indices), found)

@@ -234,8 +234,9 @@ class JaxTrainer(ModelTrainer):
         if not isinstance(trained, Trained):
             raise trained
         ended = self._ended(turn, trained)
-        seconds = (time.perf_counter() - bundle.began_at) / len(bundle.turns)
-        return dataclasses.replace(ended, state=ended.state | bundle.again[client], seconds=seconds)
+        ended.state |= bundle.again[client]
+        ended.seconds = (time.perf_counter() - bundle.began_at) / len(bundle.turns)
+        return ended
 
     def _answer(
         self,
