@@ -92,7 +92,9 @@ class FirstLayer:
             inputs = jax.vmap(lambda *row: self.inputs(batch_of(*row)))(rows.indices, rows.counts)
             _, examples, _ = inputs.shape
             inputs = inputs.reshape(steps * examples, -1)
-            by_step = [a.reshape(steps, examples, -1) for a in (inputs @ kernel, inputs @ inputs.T)]
+            # Without the barrier, each product transposes the inputs itself, and more slowly.
+            turned = jax.lax.optimization_barrier(inputs.T)
+            by_step = [a.reshape(steps, examples, -1) for a in (inputs @ kernel, inputs @ turned)]
 
             def step(held: Any, row: Any) -> Any:
                 carry, moved = held
@@ -119,7 +121,7 @@ class FirstLayer:
             starts = jnp.arange(0, steps * examples, examples)
             held = carry._replace(weights=others), jnp.zeros((len(inputs), kernel.shape[1]))
             carry, moved = repeated(step, held, (rows, *by_step, starts))
-            kernel = kernel + inputs.T @ moved
+            kernel = kernel + turned @ moved
             return carry._replace(weights=_with(carry.weights, self.kernel, kernel))
 
         return repeated(block, carry, blocks)
