@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.norms import Measured
-from fluffle.schemas import ClientUpdate, Tensors, UserError
+from fluffle.aggregator.coordinator.norms import measured
+from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.errors import contained
 from fluffle.schemas.sizes import MIB
 from fluffle.simulation.bundles import Bundles
@@ -25,6 +25,7 @@ from fluffle.worker.services.answers import (
     load_state,
     make_update,
     payload_bytes,
+    to_send,
 )
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.turn import Train
@@ -65,24 +66,18 @@ class Training:
     #: The duration of the training, in virtual seconds.
     seconds: float
     begun: Begun | None
-    #: Whether the aggregator compares the lengths of updates.
-    measures: bool
 
-    def made(self, trained: Trained, state: Tensors | None) -> Made:
-        """Returns the update and the client's new state. Raises: UserError if the training
-        diverged.
+    def made(self, trained: Trained, state: Tensors | None, checked: Tensors | None) -> Made:
+        """Returns the update and the client's new state. ``checked``: as for ``make_update``.
+        Raises: UserError if the training diverged.
         """
-        step, plan = self.step, self.step.model.plan
         trained.seconds = self.seconds
-        account = Account(WORKER, 0.0, payload_bytes(step.model.tensors))
-        update, kept = make_update(step, trained, state, account, self._noise)
-        more: dict[str, Any] = {}
-        if self.measures and not (plan.update or plan.secure):
-            more["tensors"] = Measured(update.tensors, step.model.tensors, plan.sends)
-        if self.begun is not None:
-            upload_s = self.begun.outcome.upload_s(payload_bytes(update.tensors))
-            more["slot_s"] = self.trained_at + upload_s - self.begun.at
-        return update.model_copy(update=more), kept
+        account = Account(WORKER, 0.0, payload_bytes(self.step.model.tensors))
+        update, kept = make_update(self.step, trained, state, account, self._noise, checked=checked)
+        if self.begun is None:
+            return update, kept
+        arrives = self.trained_at + self.begun.outcome.upload_s(payload_bytes(update.tensors))
+        return update.model_copy(update={"slot_s": arrives - self.begun.at}), kept
 
     def _noise(self) -> np.random.Generator:
         # Everybody who knows the seed can compute this noise, so the noise protects no data. A
@@ -131,13 +126,14 @@ class Trainings:
         # A round ends with its last training, so long trainings must not begin last.
         in_round = step.assignment.exact_version
         length = examples * (step.epochs or 1) if in_round else 0
-        training = Training(step, trained_at, seconds, begun, self._measures)
+        training = Training(step, trained_at, seconds, begun)
         if step.model.plan.training.engine == "jax":
             return self._bundled(training, length)
 
         def work(trainers: PerPlan[LocalTrainer]) -> Made:
             state, trainer = load_state(self.states, step), trainers.of(step.model.plan)
-            return training.made(trainer.train(step.model.tensors, step.job(state)), state)
+            trained = trainer.train(step.model.tensors, step.job(state))
+            return training.made(trained, state, *self._checked([(training, trained)]))
 
         job = self.pool.submit(trained_at, work, length)
         return Waited(lambda: self.pool.wait(job), lambda: self.pool.abandon(job), lambda: job.done)
@@ -161,17 +157,28 @@ class Trainings:
         model = trainings[0].step.model
         trainer = trainers.of(model.plan)
         jobs = [one.step.job(load_state(self.states, one.step)) for one in trainings]
-        found: list[Made | BaseException] = []
-        many = trainer.train_many(model.tensors, jobs)
+        results: list[Any] = trainer.train_many(model.tensors, jobs)
+        fine = [i for i, result in enumerate(results) if isinstance(result, Trained)]
         plan, size = model.plan, payload_bytes(model.tensors)
         is_quick = size < _SMALL_MODEL and not (plan.update or plan.secure)
         with self._making if is_quick else nullcontext():
-            for one, job, trained in zip(trainings, jobs, many, strict=True):
-                if isinstance(trained, UserError):
-                    found.append(trained)
-                    continue
+            block = self._checked([(trainings[i], results[i]) for i in fine])
+            for i, checked in zip(fine, block, strict=True):
                 try:
-                    found.append(one.made(trained, job.state))
+                    results[i] = trainings[i].made(results[i], jobs[i].state, checked)
                 except BaseException as error:
-                    found.append(contained(error))
-        return found
+                    results[i] = contained(error)
+        return results
+
+    def _checked(self, block: Sequence[tuple[Training, Trained]]) -> Sequence[Tensors | None]:
+        """Measure the updates of trainings from the same base together. A finite length also proves
+        that all values are finite, so nobody reads the values for this again.
+
+        Returns the tensors of each update, or None if they are not known to be finite.
+        """
+        model = block[0][0].step.model if block else None
+        if model is None or not self._measures or model.plan.update or model.plan.secure:
+            return [None] * len(block)
+        with np.errstate(all="ignore"):  # ``make_update`` reports values that are not finite
+            updates = [to_send(training.step, trained) for training, trained in block]
+        return measured(updates, model.tensors, model.plan.sends)

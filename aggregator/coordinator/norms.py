@@ -23,7 +23,7 @@ from fluffle.aggregator.coordinator.effects import Fold
 from fluffle.aggregator.strategies.fold import Sum, blocks, squared_norm
 from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
-from fluffle.schemas.tensors import Array, is_float
+from fluffle.schemas.tensors import Array, is_float, spec
 
 #: The median covers the updates of the last ``VERSIONS`` versions. The limit uses the median only
 #: if these versions have at least ``ENOUGH`` updates.
@@ -53,12 +53,14 @@ class Measured(dict[str, Array]):
     without lengths, so no sender can send a false length.
     """
 
-    def __init__(self, tensors: Tensors, model: Tensors, sends: str) -> None:
+    def __init__(
+        self, tensors: Tensors, norms: dict[str, float], model: Tensors, sends: str
+    ) -> None:
         super().__init__(tensors)
+        self._norms = norms
         self._sends = sends
         #: The model's tensors on which the lengths depend.
         self._bases = [(key, model.get(key)) for key in self if not _is_delta(key, sends)]
-        self._norms = norms_of(tensors, model, sends)
 
     def norms(self, model: Tensors, sends: str) -> dict[str, float] | None:
         """Returns the same lengths as ``norms_of``. Returns None if the stored lengths belong to
@@ -76,14 +78,49 @@ def norms_of(tensors: Tensors, model: Tensors, sends: str) -> dict[str, float]:
     """
     if isinstance(tensors, Measured) and (known := tensors.norms(model, sends)) is not None:
         return known
-    squares: dict[str, float] = {}
+    return _norms_of_block([tensors], model, sends)[0]
+
+
+def measured(updates: Sequence[Tensors], model: Tensors, sends: str) -> list[Measured | None]:
+    """Measure updates that were trained together. Their lengths are the same as by ``norms_of``,
+    bit for bit. If an update has a value that is not finite, its result is None.
+    """
+    if all(spec(tensors) == spec(updates[0]) for tensors in updates[1:]):
+        lengths = _norms_of_block(updates, model, sends) if updates else []
+    else:
+        lengths = [norms_of(tensors, model, sends) for tensors in updates]
+    return [
+        Measured(tensors, norms, model, sends) if isfinite(sum(norms.values())) else None
+        for tensors, norms in zip(updates, lengths, strict=True)
+    ]
+
+
+def _norms_of_block(block: Sequence[Tensors], model: Tensors, sends: str) -> list[dict[str, float]]:
+    """Returns the lengths of updates whose tensors have the same names, dtypes and shapes."""
+    squares: list[dict[str, float]] = [{} for _ in block]
     with np.errstate(all="ignore"):  # if a value is not finite, the length is not finite
-        for key, array in tensors.items():
+        for key, array in block[0].items():
             if is_float(array):
                 group = key.split("/")[0]
                 base = None if _is_delta(key, sends) else model.get(key)
-                squares[group] = squares.get(group, 0.0) + _squared(array, base)
-    return {group: sqrt(total) for group, total in squares.items()}
+                found = _all_squared([tensors[key] for tensors in block], base)
+                for sums, square in zip(squares, found, strict=True):
+                    sums[group] = sums.get(group, 0.0) + square
+    return [{group: sqrt(total) for group, total in sums.items()} for sums in squares]
+
+
+def _all_squared(arrays: Sequence[Array], base: Array | None) -> list[float]:
+    """Returns ``_squared`` of each array. Small arrays need only three calls of NumPy together."""
+    first = arrays[0]
+    is_single = first.dtype == np.float32 and (base is None or base.dtype == np.float32)
+    if len(arrays) > 1 and is_single and 0 < first.size < _BLOCK:
+        rows: NDArray[Any] = np.array(arrays).reshape(len(arrays), 1, -1)
+        if base is not None:
+            rows -= base.reshape(-1)
+        found: list[float] = (rows @ rows.transpose(0, 2, 1)).reshape(-1).tolist()
+        if isfinite(sum(found)):
+            return found
+    return [_squared(array, base) for array in arrays]
 
 
 def _is_delta(key: str, sends: str) -> bool:

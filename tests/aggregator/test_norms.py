@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.norms import Measured, norms_of
+from fluffle.aggregator.coordinator.norms import measured, norms_of
 from fluffle.schemas import ClientUpdate, RunStamp, Tensors, decode, encode
 
 MODEL: Tensors = {
@@ -19,15 +19,41 @@ SENT: Tensors = {name: array + np.float32(0.25) for name, array in MODEL.items()
 def test_a_measured_length_counts_only_for_the_model_from_which_it_was_measured(
     sends: str,
 ) -> None:
-    measured = Measured(SENT, MODEL, sends)
+    (known,) = measured([SENT], MODEL, sends)
     # The same arrays are the same model, in whichever dict
-    assert measured.norms(dict(MODEL), sends) == norms_of(SENT, MODEL, sends)
+    assert known.norms(dict(MODEL), sends) == norms_of(SENT, MODEL, sends)
     # For another model, or other values, the update is measured again
     other = {name: array * 2 for name, array in MODEL.items()}
     another = "delta" if sends == "weights" else "weights"
-    assert measured.norms(other, sends) is None
-    assert norms_of(measured, other, sends) == norms_of(SENT, other, sends)
-    assert norms_of(measured, MODEL, another) == norms_of(SENT, MODEL, another)
+    assert known.norms(other, sends) is None
+    assert norms_of(known, other, sends) == norms_of(SENT, other, sends)
+    assert norms_of(known, MODEL, another) == norms_of(SENT, MODEL, another)
+
+
+@pytest.mark.parametrize("sends", ["weights", "delta"])
+@pytest.mark.parametrize("dtype", [np.float32, np.float16, np.float64])
+def test_updates_that_are_measured_together_have_the_lengths_that_they_have_alone(sends, dtype):
+    rng = np.random.default_rng(1)
+    shapes = [(), (0,), (1,), (7, 9), (8191,), (8192,), (100, 200)]
+
+    def drawn():
+        return {f"trainable/{i}": rng.normal(size=s).astype(dtype) for i, s in enumerate(shapes)}
+
+    model, block = drawn(), [drawn() for _ in range(5)]
+    for updates in (block, [*block, drawn() | {"own/count": np.ones(3, dtype)}]):
+        found = [one.norms(model, sends) for one in measured(updates, model, sends)]
+        assert found == [norms_of(tensors, model, sends) for tensors in updates]
+
+
+@pytest.mark.parametrize("name", list(MODEL))
+@pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
+def test_an_update_that_is_not_finite_gets_no_length_and_the_others_keep_theirs(name, value):
+    broken, huge = ({key: array.copy() for key, array in SENT.items()} for _ in range(2))
+    broken[name][-1], huge[name][-1] = value, 1e30  # the square of 1e30 is infinite in float32
+    first, second, third = measured([SENT, broken, huge], MODEL, "weights")
+    assert first.norms(MODEL, "weights") == norms_of(SENT, MODEL, "weights")
+    assert second is None
+    assert max(third.norms(MODEL, "weights").values()) == pytest.approx(1e30)
 
 
 def test_no_message_can_claim_a_length() -> None:
@@ -40,7 +66,7 @@ def test_no_message_can_claim_a_length() -> None:
         worker="w",
         sends="weights",
         examples=1,
-        tensors=Measured(SENT, MODEL, "weights"),
+        tensors=measured([SENT], MODEL, "weights")[0],
     )
     received = decode(encode(update))
     assert isinstance(received, ClientUpdate)

@@ -56,17 +56,18 @@ def make_update(
     account: Account,
     noise: Callable[[], np.random.Generator],
     mask: Mask | None = None,
+    checked: Tensors | None = None,
 ) -> tuple[ClientUpdate, Tensors]:
     """Returns the update to send (deltas or weights, as the plan defines) and the client's next
     state.
 
     state, noise, mask: the arguments of ``outgoing``.
+    checked: the result of ``to_send``, if the caller has already found that it is finite.
     Raises: UserError if the training diverged. No aggregator could use such an update.
     """
     metrics = numbers(trained.metrics)
-    _check_converges(metrics, {} if trained.finite else trained.tensors)
+    _check_converges(metrics, trained.tensors if checked is None else {})
     assignment, model = step.assignment, step.model
-    local = step.as_sent(trained.tensors, model.tensors)
     update = ClientUpdate(
         run=assignment.run,
         update_id=assignment.assignment_id,
@@ -81,13 +82,17 @@ def make_update(
         slot_s=account.slot_s,
         received_bytes=account.received_bytes,
         after=assignment.after,
-        tensors={
-            **(delta(local, model.tensors) if model.plan.sends == "delta" else local),
-            **trained.extra,
-        },
+        tensors=to_send(step, trained) if checked is None else checked,
     )
     update, memory = outgoing(update, model.plan, state, noise, mask)
     return update, trained.state | memory
+
+
+def to_send(step: Train, trained: Trained) -> Tensors:
+    """Returns the tensors of an update, before the steps in the plan's ``[[update]]``."""
+    base = step.model.tensors
+    local = step.as_sent(trained.tensors, base)
+    return (delta(local, base) if step.model.plan.sends == "delta" else local) | trained.extra
 
 
 def _check_converges(metrics: Mapping[str, float], tensors: Tensors) -> None:

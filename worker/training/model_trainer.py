@@ -202,7 +202,6 @@ class ModelTrainer(ABC):
             trained.seconds,
             extra=after.send,
             state=after.keep | trained.state | personal,
-            finite=trained.finite,
         )
 
     def _personal_metrics(self, client: str, whole: Tensors) -> dict[str, float]:

@@ -49,8 +49,6 @@ class Trained:
     extra: Tensors = field(default_factory=dict)
     #: The state that the client keeps for its next turn.
     state: Tensors = field(default_factory=dict)
-    #: Whether the engine has already found that all local values are finite.
-    finite: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.devices import DevicesTable
-from fluffle.schemas.tensors import group, misfit, model_groups, named, not_finite, spec
+from fluffle.schemas.tensors import group, misfit, model_groups, named, spec
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.structure import mapped
@@ -185,7 +185,6 @@ class JaxTrainer(ModelTrainer):
         )
         trained, others, slots, metrics = jax.device_get(found)
         values = (*trained, *others[: self._values])
-        finite = not_finite(dict(zip(self._spec, values, strict=True))) is None
         results: list[Trained | UserError] = []
         for i in range(len(which)):
             arrays = [a[i, ...] for a in values]
@@ -197,7 +196,7 @@ class JaxTrainer(ModelTrainer):
                 results.append(error)
                 continue
             tensors = dict(zip(self._spec, arrays, strict=True))
-            results.append(Trained(tensors, len(mine[i]), measured, finite=finite, state=kept))
+            results.append(Trained(tensors, len(mine[i]), measured, state=kept))
         return results
 
     def trace(self) -> dict[str, Any]:
