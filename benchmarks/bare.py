@@ -49,6 +49,8 @@ def on_tensorflow(plan, threads: int) -> Loop:  # type: ignore[no-untyped-def]
 
     trainers = [Trainer(plan) for _ in range(threads)]
     weights = trainers[0].initial()
+    for array in weights.values():
+        array.flags.writeable = False  # as in a run; otherwise, each training converts the model
 
     def loop(first: int, count: int) -> None:
         for turn in range(first, count, threads):
