@@ -93,7 +93,7 @@ class FirstLayer:
             _, examples, _ = inputs.shape
             inputs = inputs.reshape(steps * examples, -1)
             # Without the barrier, each product transposes the inputs itself, and more slowly.
-            turned = jax.lax.optimization_barrier(inputs.T)
+            turned = jax.lax.optimization_barrier(inputs.T)  # type: ignore[no-untyped-call]
             by_step = [a.reshape(steps, examples, -1) for a in (inputs @ kernel, inputs @ turned)]
 
             def step(held: Any, row: Any) -> Any:
