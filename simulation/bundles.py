@@ -63,6 +63,15 @@ class Bundles:
         self._gathered.append(member)
         return member
 
+    def begin_if_due(self, time: float) -> None:
+        """Begin all collected trainings if the loop will wait for one of them at this time.
+
+        time: the time of the loop's next event. No training can join before this event, so the
+        bundles are the same as without this call.
+        """
+        if any(member.due <= time for member in self._gathered):
+            self._bundle()
+
     def is_done(self, member: Member) -> bool:
         """Returns whether the training has ended. If it has not begun, it begins now."""
         return self._bundle_of(member).job.done

@@ -126,7 +126,7 @@ class Clients:
         self._tell_lost = lost
         self._meanwhile = meanwhile
         self._on_device = SimulatedDevices().train
-        self._trainings = trainings
+        self.trainings = trainings
         self._counts = PerPlan(_counting)
         #: The time when each client's device is free again. A device does one turn at a time.
         self._free_at: dict[str, float] = {}
@@ -265,7 +265,7 @@ class Clients:
         the turn.
         """
         trained_at = turn.at
-        training = self._trainings.submit(step, trained_at, seconds, turn.begun, examples)
+        training = self.trainings.submit(step, trained_at, seconds, turn.begun, examples)
 
         def trained() -> ClientUpdate | BaseException:
             self._training.pop(step.assignment.client, None)

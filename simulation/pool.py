@@ -70,7 +70,7 @@ class Pool:
             first.
         length: how long the job takes compared with other jobs, such as its number of examples. If
             a job is as long as a thread's share of all waiting jobs, it runs first. Default: the
-            job never runs earlier.
+            job runs neither earlier nor later than its time says.
         """
         with self._startable:
             self._number += 1
@@ -162,10 +162,11 @@ class Pool:
         while self._by_length and self._by_length[0][-1].begun:
             heapq.heappop(self._by_length)
         if self._uncollected < self._backlog:
-            longest = self._by_length[0][-1] if self._by_length else None
-            if longest is not None and longest.length * len(self._threads) >= self._length:
-                return longest
-            return self._by_due[0][-1] if self._by_due else None
+            first = self._by_due[0][-1] if self._by_due else None
+            if first is None or not first.length:
+                return first
+            longest = self._by_length[0][-1]
+            return longest if longest.length * len(self._threads) >= self._length else first
         # Only the job for which the loop is waiting may start. Several jobs can be due at the same
         # time, so this job may not be the first job in the list.
         return self._wanted if self._wanted is not None and not self._wanted.begun else None

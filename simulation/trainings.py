@@ -138,6 +138,11 @@ class Trainings:
         job = self.pool.submit(trained_at, work, length)
         return Waited(lambda: self.pool.wait(job), lambda: self.pool.abandon(job), lambda: job.done)
 
+    def begin_if_due(self, time: float) -> None:
+        """As ``Bundles.begin_if_due``. Trainings without a bundle have begun anyway."""
+        if self._bundles is not None:
+            self._bundles.begin_if_due(time)
+
     def _bundled(self, training: Training, length: float) -> Waited:
         step = training.step
         trainer: JaxTrainer = self._shapes.of(step.model.plan)  # type: ignore[assignment]

@@ -146,15 +146,17 @@ class VirtualRun:
         """Handle all messages, timers, new turns and models that are due now."""
         busy = True
         while busy:
-            busy = False
             while self._pump():
                 pass
-            model = self._port.model
+            model, evaluated = self._port.model, None
             if model is not None and model is not clients.model:
-                self._begin_version(model, clients, pool, log)
+                evaluated = self._begin_version(model, clients, pool, log)
+            busy = bool(self._port.turns)
             while self._port.turns:
-                busy = True
                 clients.take(self._port.turns.popleft())
+            # After the starts of these turns, so that they train while the loop waits for it.
+            if evaluated is not None:
+                self._events.at(self.clock.now, evaluated)
 
     def _meanwhile(self, log: EventLog) -> None:
         """The run must now wait for a training. Meanwhile, do work that can be done at any time."""
@@ -207,13 +209,15 @@ class VirtualRun:
 
     def _begin_version(
         self, model: GlobalModel, clients: Clients, pool: Pool, log: EventLog
-    ) -> None:
+    ) -> Callable[[], None] | None:
+        """Give a new model to the clients. If an evaluation is due, begin it, and return the event
+        that sends its result.
+        """
         log.note("version", version=model.version, updates=model.updates, final=model.final)
         clients.give(model)
-        if self._cadence.due(model):
-            self._evaluate(model, pool, log)
+        if not self._cadence.due(model):
+            return None
 
-    def _evaluate(self, model: GlobalModel, pool: Pool, log: EventLog) -> None:
         def work(trainers: PerPlan[LocalTrainer]) -> tuple[dict[str, float], int]:
             return measured(model, trainers.of(model.plan), self._states)
 
@@ -224,13 +228,14 @@ class VirtualRun:
         found = pool.wait(job) if reads else None
 
         def evaluated() -> None:
+            clients.trainings.begin_if_due(min(self._events.next_at, self.service.call_at))
             evaluation = evaluation_of(model, WORKER, *(found or pool.wait(job)))
             self._cadence.measured(evaluation)
             version = {"version": model.version}
             log.note("evaluated", **(version | evaluation.metrics | version))
             self._port.submit(evaluation)
 
-        self._events.at(self.clock.now, evaluated)
+        return evaluated
 
 
 def takes_time(experiment: Experiment) -> bool:

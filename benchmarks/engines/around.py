@@ -72,9 +72,9 @@ def measure(experiment: Experiment, shapes: Any) -> tuple[float, float, str]:
     times: list[tuple[float, float]] = []
 
     class Timed(VirtualRun):
-        def _begin_version(self, *arguments: Any) -> None:
+        def _begin_version(self, *arguments: Any) -> Any:
             times.append((time.process_time(), time.thread_time()))
-            super()._begin_version(*arguments)
+            return super()._begin_version(*arguments)
 
     with tempfile.TemporaryDirectory() as folder:
         run = Timed(

@@ -43,6 +43,16 @@ def test_what_has_gathered_is_bundled_by_key_in_the_order_in_which_it_is_due(poo
     assert sorted(seen) == [("a", "b"), ("c",), ("d",), ("x",)]
 
 
+def test_trainings_begin_early_only_if_no_other_can_join_them(pool):
+    bundles = Bundles(pool, lambda made, whats: ["".join(whats)] * len(whats), lanes=8)
+    first = bundles.submit(2.0, "same", "a")
+    bundles.begin_if_due(1.0)  # the event at 1.0 may submit a training
+    bundles.submit(3.0, "same", "b")
+    bundles.begin_if_due(2.0)
+    assert first.bundle is not None
+    assert bundles.wait(first) == "ab"
+
+
 def test_one_that_fails_fails_alone(pool: Pool) -> None:
     def work(made: Any, whats: Sequence[int]) -> list[Any]:
         return [ValueError("no") if what == 1 else what for what in whats]

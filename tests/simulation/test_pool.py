@@ -49,6 +49,18 @@ def test_a_job_as_long_as_the_others_together_does_not_begin_last() -> None:
     pool.close()
 
 
+def test_a_job_without_a_length_is_not_overtaken_by_long_ones():
+    pool, gate, order = Pool(lambda: None, slots=1), threading.Event(), []
+    jobs = [pool.submit(0.0, lambda trainer: gate.wait())]
+    jobs.append(pool.submit(1.0, lambda trainer: order.append("evaluation")))
+    jobs.append(pool.submit(2.0, lambda trainer: order.append("training"), 100))
+    gate.set()
+    for job in jobs:
+        pool.wait(job)
+    assert order == ["evaluation", "training"]
+    pool.close()
+
+
 def test_no_more_results_lie_about_than_the_backlog_but_a_wanted_job_is_done() -> None:
     # Given a pool that may hold two results, and many jobs
     pool, done = Pool(lambda: None, slots=2, backlog=2), []

@@ -8,6 +8,9 @@ import pytest
 
 import fluffle as fl
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.run_context import RunContext
+from fluffle.schemas import Experiment
+from fluffle.simulation.virtual import VirtualRun
 from tests.simulation.pull import TASK, simulate
 
 
@@ -73,3 +76,23 @@ def test_a_client_whose_weights_are_not_finite_fails_alone(tmp_path, norm_factor
     assert "the training diverged" in reason
     assert rows(run.folder, "SELECT * FROM rejections") == []
     assert run.summary["versions"] == 10
+
+
+def test_clients_train_while_their_base_is_evaluated(tmp_path):
+    # Given an evaluation of version 0 that can end only after a training has begun
+    task = TASK.replace("import numpy as np", "import threading\nimport numpy as np")
+    task = task.replace("class Pull", "trains = threading.Event()\n\nclass Pull")
+    task = task.replace(
+        "        return weights, 10", "        trains.set()\n        return weights, 10"
+    )
+    task = task.replace('return {"loss": 1.0}', 'return {"loss": float(trains.wait(20))}')
+    (tmp_path / "pull.py").write_text(task)
+    experiment = Experiment.model_validate(
+        {"experiment": {"versions": 1}, "task": {"name": "pull.py:Pull", "clients": 3}}
+    )
+    assert (
+        VirtualRun(RunContext(experiment, tmp_path / "run", code=tmp_path), slots=2).run()
+        == "finished"
+    )
+    first = rows(tmp_path / "run", "SELECT metrics FROM evaluations WHERE version = 0")
+    assert first == [('{"loss": 1.0}',)]
