@@ -84,7 +84,7 @@ def wait_for_signal(outcome: str) -> None:
             pass
 
 
-class Stoppable(Protocol):
+class Runnable(Protocol):
     """A service that works until it is stopped."""
 
     def run(self) -> None:
@@ -96,7 +96,7 @@ class Stoppable(Protocol):
         ...
 
 
-def serve(service: Stoppable, close: Callable[[], None], parent: int) -> None:
+def serve(service: Runnable, close: Callable[[], None], parent: int) -> None:
     """Run the service until the run ends, a signal arrives, or the process with the id ``parent``
     ends. If ``parent`` is 0, the service does not watch a process.
     """
