@@ -8,9 +8,17 @@ from functools import cached_property
 from fluffle.broker.admin import node
 from tests.rabbitmqctl import Rabbitmqctl
 
+#: A server loads a thousand modules when it starts, and looks for each in a hundred folders, one
+#: after the other. These applications have most of the modules, so their folders come first.
+_LOADED = "xmerl,ssl,osiris,cuttlefish,rabbitmq_prelaunch,compiler,mnesia,ra,kernel,stdlib,rabbit"
+_FIRST = (
+    "[code:add_patha(filename:join(Folder,ebin))"
+    f"||Name<-[{_LOADED},rabbit_common],Folder<-[code:lib_dir(Name)],is_list(Folder)]"
+)
+
 
 class Node(node.Node):
-    """A server that runs commands in milliseconds."""
+    """A server that starts with less work, and runs commands in milliseconds."""
 
     @cached_property
     def _commands(self) -> Rabbitmqctl:
@@ -41,3 +49,11 @@ class Node(node.Node):
         if "_commands" in self.__dict__:
             self.__dict__.pop("_commands").close()
         super().stop()
+
+    def _environment(self) -> dict[str, str]:
+        environment = super()._environment()
+        # One scheduler is enough here, and several would spend much time waking each other.
+        environment["ERL_AFLAGS"] += f" +S 1:1 -eval {_FIRST}"
+        # By default, the scheduler of every server would be bound to the first core.
+        environment["RABBITMQ_SCHEDULER_BIND_TYPE"] = "u"
+        return environment

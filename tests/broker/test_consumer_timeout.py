@@ -9,9 +9,9 @@ import pytest
 
 from fluffle.broker import Envelope
 from fluffle.broker.admin.consumer_timeout import needed_s, setting, too_short
-from fluffle.broker.admin.node import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Experiment
+from tests.node import Node
 
 LONG = Experiment.model_validate({"participation": {"assignment_deadline_s": 7200.0}})
 SITES = {

@@ -18,13 +18,13 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
-from fluffle.broker.admin.node import Node
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.metrics import EvaluatorMetrics, WorkerMetrics, new_registry, tell_service
 from fluffle.probes import served
 from fluffle.schemas import ClientUpdate, Evaluation
 from tests.aggregator.test_service import clients
 from tests.fluffle.test_metrics import measured, naughty, scrape
+from tests.node import Node
 
 ROOT = Path(__file__).parents[2]
 DASHBOARD = json.loads((ROOT / "monitoring/grafana/dashboards/fluffle.json").read_text())

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
 from tests.docs import ROOT, blocks, example, pages
 from tests.forked import fluffle
 from tests.integration.processes import Start, wait_for_version
+from tests.node import Node
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow, pytest.mark.timeout(900)]
 

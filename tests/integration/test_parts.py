@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
 from tests.chaos import sceptic
 from tests.integration.processes import Start, verified, version, wait_for_version
+from tests.node import Node
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
 

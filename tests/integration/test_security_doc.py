@@ -12,8 +12,9 @@ from pathlib import Path
 import pika
 import pytest
 
-from fluffle.broker.admin.node import Node, free_tcp_ports
+from fluffle.broker.admin.node import free_tcp_ports
 from fluffle.broker.rabbitmq.address import parameters_of
+from tests.node import Node
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(900)]
 
