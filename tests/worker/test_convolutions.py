@@ -15,16 +15,15 @@ from hypothesis import strategies as st
 from jax import lax
 
 from fluffle.worker.training.lanes.convolutions import rewritten
+from tests.worker.xla import UNOPTIMISED, quick_options
 
 ORDERS = ("NHWC", "HWIO", "NHWC"), ("NCHW", "OIHW", "NCHW"), ("NHWC", "OIHW", "NCHW")
 pair = st.tuples(st.integers(1, 3), st.integers(1, 3))
 padding = st.sampled_from([((0, 0), (0, 0)), ((2, 0), (1, 3)), ((-1, 0), (0, 1))])
 few = settings(max_examples=40, deadline=None, derandomize=True)
-#: The same values in a third of the time: what is compared here is what is computed, not how fast.
-QUICKLY = {"xla_backend_optimization_level": 0}
 
 
-def compare(function: Any, *inputs: Any, left: str) -> None:
+def compare(function: Any, *inputs: Any, left: str, options: dict[str, int] | None = None) -> None:
     """A function's sum of squares, and its gradient, as they are and rewritten, in two lanes."""
 
     def squares(*inputs: Any) -> Any:
@@ -39,7 +38,8 @@ def compare(function: Any, *inputs: Any, left: str) -> None:
             for one in (squares, rewritten(squares))
         ]
 
-    plain, ours = jax.jit(both).lower(*stacked).compile(compiler_options=QUICKLY)(*stacked)
+    compiled = jax.jit(both).lower(*stacked).compile(compiler_options=options or quick_options())
+    plain, ours = compiled(*stacked)
     for a, b in zip(jax.tree.leaves(plain), jax.tree.leaves(ours), strict=True):
         np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-3)
     assert left not in str(jax.make_jaxpr(rewritten(squares))(*inputs))
@@ -219,4 +219,4 @@ def test_one_place_has_the_gradient_of_a_pooling_whose_inputs_are_computed_twice
         found = jax.nn.relu(found + 0.1)
         return lax.reduce_window(found, -np.inf, lax.max, (1, 2, 2, 1), (1, 2, 2, 1), "VALID")
 
-    compare(pooled, x, kernel, left="reduce_window")
+    compare(pooled, x, kernel, left="reduce_window", options=UNOPTIMISED)

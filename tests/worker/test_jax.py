@@ -17,6 +17,7 @@ from fluffle import Algorithm
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.training.per_plan import make_trainer
 from tests.worker.engines import CASES, DEEPER, PAIRS
+from tests.worker.xla import quick_flags
 
 #: A fixture is two processes that compile dozens of programs.
 pytestmark = [pytest.mark.tensorflow, pytest.mark.timeout(900)]
@@ -28,7 +29,7 @@ Outcomes = dict[str, np.ndarray]
 @pytest.fixture(scope="module")
 def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcomes]:
     """What each engine gives, by its name; compiled quickly."""
-    flags = {"XLA_FLAGS": "--xla_backend_optimization_level=0"}
+    flags = {"XLA_FLAGS": quick_flags()}
     return by_engine(tmp_path_factory.mktemp("engines"), environment=flags)
 
 
