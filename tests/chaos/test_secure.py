@@ -98,7 +98,7 @@ def holds(steps: list[Step]) -> None:
 
 
 @given(SCHEDULES)
-@settings(max_examples=int(os.environ.get("FLUFFLE_SCHEDULES", "100")), **BUSY)
+@settings(max_examples=int(os.environ.get("FLUFFLE_SCHEDULES", settings().max_examples)), **BUSY)
 def test_no_id_is_unmasked_twice_and_no_buffer_is_lost_whatever_happens(steps: list[Step]) -> None:
     holds(steps)
 

@@ -20,6 +20,7 @@ from fluffle.experiment_file import load_experiment
 from fluffle.schemas import Experiment
 from fluffle.worker.tasks.registry import TASKS
 from tests.docs import ROOT
+from tests.marks import deeper
 
 kubernetes_validate = pytest.importorskip("kubernetes_validate")
 pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl builds them")
@@ -75,7 +76,7 @@ def pods(manifests: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
     }
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", [VERSIONS[0], *map(deeper, VERSIONS[1:])])
 def test_they_are_what_the_api_takes(manifests: list[dict[str, Any]], version: str) -> None:
     checked = 0
     for one in manifests:

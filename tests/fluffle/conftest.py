@@ -1,4 +1,4 @@
-"""A report that several files of tests read: drawing all its figures takes seconds."""
+"""Reports for several files of tests: drawing all figures of a report takes seconds."""
 
 from __future__ import annotations
 
@@ -33,3 +33,13 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
     page = folder / "report" / "report.html"
     assert (result.exit_code, result.output.strip()) == (0, str(page))
     return page
+
+
+@pytest.fixture
+def few(monkeypatch: pytest.MonkeyPatch, thorough: bool) -> None:
+    """Reports have two figures, or all in thorough tests: each takes long to draw."""
+    if not thorough:
+        from fluffle.report import figures
+
+        two = [picture for picture in figures.PICTURES if picture.name in ("timeline", "staleness")]
+        monkeypatch.setattr("fluffle.report.page.PICTURES", two)

@@ -434,14 +434,6 @@ def test_the_report_is_one_page_with_the_figures_beside_it_as_svg_and_pdf(report
     assert len(ids) == len(set(ids))
 
 
-@pytest.fixture
-def few(monkeypatch: pytest.MonkeyPatch, thorough: bool) -> None:
-    """Reports have two figures, or all in thorough tests: each takes long to draw."""
-    if not thorough:
-        two = [picture for picture in figures.PICTURES if picture.name in ("timeline", "staleness")]
-        monkeypatch.setattr("fluffle.report.page.PICTURES", two)
-
-
 @pytest.mark.usefixtures("few")
 def test_a_report_that_is_written_again_has_the_same_bytes(tmp_path: Path) -> None:
     folder = write_run(tmp_path / "run", clock="virtual", **PRICED, **TARGET)

@@ -360,6 +360,7 @@ def test_settings_with_names_have_them_in_tables_figures_and_folders(toy: Path) 
         sweep(toy, {"K = 2": {"quorum": 3}}, seeds=2)
 
 
+@pytest.mark.usefixtures("few")
 def test_separate_runs_get_names_in_their_order(toy: Path) -> None:
     sweep(toy, {"quorum": [2, 3]}, seeds=1)
     named = ["--name", "Few", "--name", "More"]

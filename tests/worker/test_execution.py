@@ -11,7 +11,9 @@ import pytest
 pytestmark = pytest.mark.tensorflow
 
 SCRIPT = """
-import tensorflow as tf
+from fluffle.worker.training.lean_import import lean
+with lean():
+    import tensorflow as tf
 from fluffle.worker.training.execution import Execution
 
 x, w = tf.ones([8, 4]), tf.Variable(tf.ones([4, 4]))

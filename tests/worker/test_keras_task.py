@@ -24,6 +24,7 @@ from fluffle.worker.training.trainer import Trainer
 from fluffle.worker.training.trial import try_out
 from fluffle.worker.training.variables import tables_of
 from tests.docs import example
+from tests.marks import deeper
 from tests.worker.models import X, Y
 
 pytestmark = pytest.mark.tensorflow
@@ -109,9 +110,9 @@ TEXTS, NUMBERS = np.array(["so so", "so good"])[Y][:, None], (Y * 7 + 5)[:, None
 @pytest.mark.parametrize(
     ("layer", "x"),
     [
-        (keras.layers.TextVectorization(output_mode="count"), TEXTS),
+        deeper(keras.layers.TextVectorization(output_mode="count"), TEXTS),
         (keras.layers.TextVectorization(output_mode="tf_idf", max_tokens=9), TEXTS),
-        (keras.layers.StringLookup(output_mode="one_hot"), TEXTS),
+        deeper(keras.layers.StringLookup(output_mode="one_hot"), TEXTS),
         (keras.layers.IntegerLookup(output_mode="one_hot"), NUMBERS),
     ],
 )

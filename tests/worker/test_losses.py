@@ -97,25 +97,22 @@ def plan(task: type[Task]) -> Plan:
 
 
 @pytest.mark.parametrize(
-    ("task", "metric", "good"),
+    ("task", "good"),
     [
-        (Prices, "mean_absolute_error", lambda value: value < 0.5),
-        (Symptoms, "auc", lambda value: value > 0.98),
-        (Symptoms, "accuracy", lambda value: value > 0.95),
-        (Text, "accuracy", lambda value: value > 0.95),
+        (Prices, lambda metrics: metrics["mean_absolute_error"] < 0.5),
+        (Symptoms, lambda metrics: metrics["auc"] > 0.98 and metrics["accuracy"] > 0.95),
+        (Text, lambda metrics: metrics["accuracy"] > 0.95),
     ],
 )
 def test_it_learns_and_is_measured_by_its_own_metrics(
-    task: type[Task],
-    metric: str,
-    good: Callable[[float], bool],
+    task: type[Task], good: Callable[[dict[str, float]], bool]
 ) -> None:
     trainer = Trainer(plan(task))
     trained = trainer.train(trainer.initial(), Job("0", 0))
     before, _ = trainer.evaluate(trainer.initial())
     after, _ = trainer.evaluate(trained.tensors)
     assert after["loss"] < before["loss"] / 2
-    assert good(after[metric]), after
+    assert good(after), after
     # And what a client says of its training goes by the same names
     assert {*trained.metrics, *(f"validation_{name}" for name in trained.metrics)} == set(after)
 

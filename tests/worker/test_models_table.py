@@ -36,13 +36,17 @@ pytestmark = [pytest.mark.tensorflow]
 RUN = RunStamp(run_id="r", run_started=0, epoch=1)
 UPDATE = [{"kind": "top_k", "share": 0.5}, {"kind": "quantise", "bits": 8}]
 ALL = MODELS | APPLICATIONS
-#: Another kind has the same layers or numbers, and is smaller.
+#: Kinds for ``make test-all``. A kind that stays, or a test in another file, has similar layers,
+#: labels or numbers.
+_THOROUGH = (
+    *("Sequential", "labels in a column", "one-hot labels", "GRU", "LSTM, stateful"),
+    *("MultiHeadAttention", "Transformer", "SpectralNormalization", "frozen layers", "enable_lora"),
+    *("mixed_bfloat16", "float16 weights", "float64 weights and inputs", "scalar weight"),
+    *("many small tensors", "MobileNetV3Small"),
+)
 DEEPER = {
     **dict.fromkeys(APPLICATIONS, pytest.mark.nightly),
-    **dict.fromkeys(
-        ["GRU", "Transformer", "mixed_bfloat16", "float16 weights"], pytest.mark.thorough
-    ),
-    "MobileNetV3Small": pytest.mark.thorough,
+    **dict.fromkeys(_THOROUGH, pytest.mark.thorough),
 }
 #: All tests of a model follow each other, so that one process of many compiles it.
 each = pytest.mark.parametrize(

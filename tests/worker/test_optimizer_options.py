@@ -15,6 +15,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.training.trained import Job
+from tests.marks import deeper
 from tests.worker.softmax import Point, gradient, steps_of
 
 pytestmark = pytest.mark.tensorflow
@@ -87,7 +88,7 @@ def test_ema_gives_the_average_of_the_path() -> None:
     compare(found, average)
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "adam"])
+@pytest.mark.parametrize("optimizer", [deeper("sgd"), "adam"])
 def test_accumulated_gradients_are_a_step_for_every_so_many_batches(optimizer: str) -> None:
     # Given batches of 8, 8 and 4 examples, of which every two make a step, and one is left over
     from fluffle.worker.tasks.registry import load_task
@@ -128,9 +129,9 @@ def test_accumulated_gradients_are_a_step_for_every_so_many_batches(optimizer: s
 @pytest.mark.parametrize(
     ("schedule", "rates"),
     [
-        ({"kind": "cosine", "over": 2, "floor": 0.2}, [1, 0.6, 0.2]),
+        deeper({"kind": "cosine", "over": 2, "floor": 0.2}, [1, 0.6, 0.2]),
         ({"kind": "step", "every": 2, "factor": 0.5}, [1, 1, 0.5]),
-        ({"kind": "constant", "warmup": 2}, [0.5, 1, 1]),
+        deeper({"kind": "constant", "warmup": 2}, [0.5, 1, 1]),
         ({"kind": "cosine", "warmup": 1, "over": 2}, [1, 1, 0.5]),
     ],
 )

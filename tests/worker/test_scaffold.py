@@ -18,6 +18,7 @@ from fluffle.schemas.tensors import model_groups
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.training.trained import Job
+from tests.marks import deeper
 from tests.worker.softmax import Point, gradient, steps_of
 
 pytestmark = pytest.mark.tensorflow
@@ -75,7 +76,7 @@ def by_hand(folder: Path, plan: Plan, start: Tensors, option: str) -> tuple[Poin
     return x, c
 
 
-@pytest.mark.parametrize("option", ["I", "II"])
+@pytest.mark.parametrize("option", [deeper("I"), "II"])
 def test_a_whole_run_is_the_one_that_the_papers_equations_give(tmp_path: Path, option: str) -> None:
     # Given six rounds of three of six clients each, whose data have nothing in common
     from fluffle.worker.training.trainer import Trainer
@@ -112,7 +113,7 @@ def control(base: Tensors, value: float) -> Tensors:
     }
 
 
-@pytest.mark.parametrize("asks", ["control-variate-I", "control-variate-II"])
+@pytest.mark.parametrize("asks", ["control-variate-I", deeper("control-variate-II")])
 def test_the_first_round_trains_the_same_bytes_as_fedavg(asks: str) -> None:
     # Given a model with dropout, and control variates that are all zero
     from fluffle.worker.training.per_plan import make_trainer

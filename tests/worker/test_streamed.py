@@ -13,6 +13,7 @@ from fluffle.schemas.data import PartitionTable
 from fluffle.worker.tasks.task import Examples, StreamedTask, Task
 from fluffle.worker.training.per_plan import make_trainer
 from fluffle.worker.training.runtime import configure
+from tests.marks import deeper
 
 configure(2)
 
@@ -81,7 +82,7 @@ def plan(task: type[Task], **training: Any) -> Plan:
     return Plan.of(Experiment.model_validate(tables), "delta")
 
 
-@pytest.mark.parametrize("training", [{}, {"optimizer": "sgd", "proximal_mu": 0.1}])
+@pytest.mark.parametrize("training", [{}, deeper({"optimizer": "sgd", "proximal_mu": 0.1})])
 def test_it_gives_what_the_same_batches_give_in_memory(training: dict[str, Any]) -> None:
     # Given the same 70 examples in the same order: four batches of 16, and a short one
     there, here = (make_trainer(plan(task, **training)) for task in (InMemory, Streamed))

@@ -19,6 +19,7 @@ from fluffle.worker.tasks.stored import CifarCnn
 from fluffle.worker.tasks.task import Examples
 from fluffle.worker.training.runtime import configure
 from fluffle.worker.training.trained import Job
+from tests.marks import deeper
 
 configure(2)
 
@@ -77,14 +78,14 @@ IID = {"synthetic_iid": True}
         (("digits-lr", 3, "power-law"), {"learning_rate": 0.5, "epochs": 10}, 1, 3, 0.80),
         (("fashion-mlp", 10, "iid"), ADAM, 1, 10, 0.70),
         pytest.param(*(("fashion-cnn", 60, "iid"), ADAM, 2, 1, 0.55), marks=pytest.mark.thorough),
-        (("synthetic-lr", 30, "natural", IID), {"batch_size": 10, "epochs": 10}, 3, 30, 0.60),
+        deeper(("synthetic-lr", 30, "natural", IID), {"batch_size": 10, "epochs": 10}, 3, 30, 0.60),
         (("synthetic-lr", 30, "natural"), {"batch_size": 10, "epochs": 10}, 1, 30, 0.57),
         pytest.param(
             *(("wearables-cnn", 10, "natural"), {**ADAM, "epochs": 10}, 3, 10, 0.60),
             marks=pytest.mark.thorough,
         ),
         (("heart-lr", 4, "natural"), {**ADAM, "batch_size": 4, "steps": 100}, 5, 4, 0.70),
-        (("shakespeare-gru", 658, "natural"), {**ADAM, "batch_size": 8}, 10, 1, 0.22),
+        deeper(("shakespeare-gru", 658, "natural"), {**ADAM, "batch_size": 8}, 10, 1, 0.22),
     ],
     ids=lambda value: "-".join(map(str, value[:3])) if isinstance(value, tuple) else "",
 )
@@ -109,7 +110,7 @@ def test_a_task_learns_more_than_chance_from_the_clients_of_its_own_data(
     assert metrics["accuracy"] > accuracy
 
 
-@pytest.mark.parametrize("name", ["shakespeare-gru", "wearables-cnn"])
+@pytest.mark.parametrize("name", ["shakespeare-gru", deeper("wearables-cnn")])
 def test_recurrent_and_time_convolutions_give_the_same_bytes_beside_another_trainer(
     name: str,
 ) -> None:

@@ -18,6 +18,7 @@ from fluffle.worker.tasks.stored import MnistCnn
 from fluffle.worker.tasks.task import Examples, Task
 from fluffle.worker.training.runtime import configure
 from fluffle.worker.training.trained import Job
+from tests.marks import deeper
 
 configure(2)
 
@@ -217,7 +218,7 @@ def test_initial_weights_depend_on_the_seed_alone_and_leave_the_generators_as_th
             lambda: keras.optimizers.SGD(0.05, momentum=0.9, nesterov=True),
         ),
         ({"optimizer": "Adam"}, lambda: keras.optimizers.Adam(0.05)),
-        ({"optimizer": "rmsprop"}, lambda: keras.optimizers.RMSprop(0.05)),
+        deeper({"optimizer": "rmsprop"}, lambda: keras.optimizers.RMSprop(0.05)),
         pytest.param(
             {"optimizer": "adagrad"},
             lambda: keras.optimizers.Adagrad(0.05),
@@ -411,7 +412,9 @@ def test_the_same_turn_gives_the_same_bytes_in_any_thread_whatever_was_trained_b
     "training",
     [
         {"optimizer": "adam", "optimizer_state": "keep"},
-        {"proximal_mu": 0.1, "version_schedule": {"kind": "step", "every": 1, "factor": 0.5}},
+        deeper(
+            {"proximal_mu": 0.1, "version_schedule": {"kind": "step", "every": 1, "factor": 0.5}}
+        ),
     ],
 )
 def test_trainers_of_one_plan_share_the_trace_but_no_variables(training: dict[str, Any]) -> None:

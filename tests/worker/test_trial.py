@@ -28,6 +28,7 @@ from fluffle.worker.training.streamed import StreamingTrainer
 from fluffle.worker.training.trained import Job
 from fluffle.worker.training.trainer import Trainer
 from fluffle.worker.training.trial import try_once, try_out
+from tests.marks import deeper
 from tests.worker.models import X, Y
 
 pytestmark = [pytest.mark.tensorflow]
@@ -431,7 +432,7 @@ def test_mixed_float16_learns_as_fit_does() -> None:
     assert one.evaluate(trained.tensors)[0]["loss"] < 0.5 * float(np.mean(np.square(y)))
 
 
-@pytest.mark.parametrize("dtype", ["float32", "mixed_float16"])
+@pytest.mark.parametrize("dtype", ["float32", deeper("mixed_float16")])
 def test_adam_changes_an_embedding_as_fit_does(dtype: str) -> None:
     # Given tokens that occur several times in a batch
     words = np.random.default_rng(1).integers(0, 5, size=(32, 6)).astype("int32")

@@ -33,6 +33,7 @@ from fluffle.worker.training.per_plan import make_trainer
 from fluffle.worker.training.saving import keras_model
 from fluffle.worker.training.trained import Job
 from fluffle.worker.training.trial import check
+from tests.marks import deeper
 
 pytestmark = pytest.mark.tensorflow
 
@@ -255,7 +256,7 @@ def test_a_clients_own_model_can_be_exported(
         assert why in str(result.exception)
 
 
-@pytest.mark.parametrize("kind", ["layers", "ditto", "ditto beside frozen layers"])
+@pytest.mark.parametrize("kind", ["layers", "ditto", deeper("ditto beside frozen layers")])
 def test_a_client_measures_its_own_model_on_examples_like_its_own(kind: str) -> None:
     # Given personal layers, or Ditto's whole personal model
     document = tables(Blobs, {"keep": ["head/*"]})

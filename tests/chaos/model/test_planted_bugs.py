@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -131,7 +132,7 @@ BUGS: Mapping[Plant, int] = {
     acks_turns_before_the_confirm: 0,
     acks_what_the_open_buffer_holds: 5,
     lets_a_stale_leader_commit: 234,
-    counts_a_resident_as_often_as_it_sends: 41,
+    counts_a_resident_as_often_as_it_sends: 169,
     names_the_state_that_was_asked_for_last: 58,
     sends_an_update_before_its_state_is_kept: 91,
 }
@@ -153,9 +154,10 @@ def test_a_planted_bug_is_found_and_its_history_is_minimal(
     seed = next(filter(breaks, range(BUGS[plant], WITHIN)), None)
     assert seed is not None, f"not found within {WITHIN} schedules"
     # And the schedule that is left cannot do with one fault less
-    faults = minimise(draw(seed), lambda fewer: bool(broken(seed, fewer)))
-    assert broken(seed, faults)
-    assert not any(broken(seed, faults[:i] + faults[i + 1 :]) for i in range(len(faults)))
+    wrong = cache(partial(broken, seed))  # the same faults always give the same history
+    faults = minimise(draw(seed), lambda fewer: bool(wrong(fewer)))
+    assert wrong(faults)
+    assert not any(wrong(faults[:i] + faults[i + 1 :]) for i in range(len(faults)))
     # And without the bug the same schedule shows nothing
     monkeypatch.undo()
     assert not broken(seed, faults)
