@@ -57,6 +57,8 @@ name = "digits-lr"
 clients = 8
 [training]
 epochs = 1
+[participation]
+pause_s = [0.05, 0.05]  # without it, the run alone would keep two cores busy
 [aggregation]
 quorum = 3
 keep_versions = 2

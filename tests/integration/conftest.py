@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.processes import EXPERIMENT, Start, Started
+from tests.integration.processes import EXPERIMENT, RESTING, Start, Started
 
 
 @pytest.fixture
@@ -30,4 +30,11 @@ def start(tmp_path: Path) -> Iterator[Start]:
 def experiment(tmp_path: Path) -> Path:
     path = tmp_path / "experiment.toml"
     path.write_text(EXPERIMENT)
+    return path
+
+
+@pytest.fixture
+def resting(tmp_path: Path) -> Path:
+    path = tmp_path / "resting.toml"
+    path.write_text(RESTING)
     return path

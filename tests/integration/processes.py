@@ -37,6 +37,29 @@ quorum = 3
 every_updates = 30
 examples = 1000
 """
+#: The same for tests that do not check what the model learns: a turn has few steps, and then rests
+#: without using a core. Even on a busy machine, only the quorum closes a buffer.
+RESTING = """
+[experiment]
+name = "test"
+versions = 40
+[task]
+name = "mnist-mlp"
+clients = 10
+[partition]
+examples_per_client = 1000
+[training]
+epochs = 2
+batch_size = 250
+[participation]
+pause_s = [0.1, 0.1]
+[aggregation]
+quorum = 3
+deadline_s = 120.0
+[evaluation]
+every_updates = 30
+examples = 1000
+"""
 
 
 class Started:

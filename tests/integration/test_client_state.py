@@ -71,12 +71,12 @@ def test_c_is_the_mean_of_what_clients_keep_through_any_kill(
 
 
 def test_an_embedded_run_that_was_stopped_goes_on_with_what_clients_keep(
-    start: Start, experiment: Path, tmp_path: Path
+    start: Start, resting: Path, tmp_path: Path
 ) -> None:
     # Given a run in one process, whose clients' states are in its memory
     out = tmp_path / "out"
     fewer = ("--set", "experiment.versions=15")
-    run = ("run", experiment, "--out", out, "--slots", 2, "--json", *SCAFFOLD, *fewer)
+    run = ("run", resting, "--out", out, "--slots", 2, "--json", *SCAFFOLD, *fewer)
     first = start(*run)
     wait_for_version(out, 4, first)
     # When it is stopped, and started again

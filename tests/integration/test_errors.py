@@ -94,15 +94,15 @@ def test_wrong_credentials_are_said_at_once_and_without_the_password(
 
 @pytest.mark.tensorflow
 def test_a_run_folder_in_use_and_one_of_another_experiment(
-    start: Start, experiment: Path, tmp_path: Path
+    start: Start, resting: Path, tmp_path: Path
 ) -> None:
     out = tmp_path / "out"
-    run = start("run", experiment, "--out", out)
+    run = start("run", resting, "--out", out)
     wait_for_version(out, 1, run)
-    assert "is in use by another aggregator" in refused(start("run", experiment, "--out", out))
+    assert "is in use by another aggregator" in refused(start("run", resting, "--out", out))
     run.kill(signal.SIGINT)
     assert run.wait() == 130
-    other = start("run", experiment, "--out", out, "--set", "training.epochs=3")
+    other = start("run", resting, "--out", out, "--set", "training.epochs=3")
     assert "another experiment (training.epochs differs)" in refused(other)
     verified(start, out)
 

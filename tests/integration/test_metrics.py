@@ -26,12 +26,12 @@ def metrics_url(one: Started) -> str:
 
 
 def test_every_service_serves_its_numbers_and_a_restarted_aggregator_goes_on_counting(
-    start: Start, rabbitmq: Node, federation: str, experiment: Path, tmp_path: Path
+    start: Start, rabbitmq: Node, federation: str, resting: Path, tmp_path: Path
 ) -> None:
     # Given a run of an aggregator, a worker and an evaluator that all serve metrics
     out = tmp_path / "out"
     where = ("--broker", rabbitmq.url, "--federation", federation, "--metrics-port", 0)
-    lead = ("aggregator", experiment, *where, "--out", out, "--json")
+    lead = ("aggregator", resting, *where, "--out", out, "--json")
     aggregator = start(*lead)
     worker = start("worker", *where, "--slots", 2, "--stay")
     evaluator = start("evaluator", *where, "--stay")

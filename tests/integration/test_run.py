@@ -32,7 +32,8 @@ SUMMARY = {
 def test_an_embedded_run_learns_and_its_ledger_is_right(
     start: Start, experiment: Path, tmp_path: Path
 ) -> None:
-    run = start("run", experiment, "--out", tmp_path / "out", "--slots", 2, "--json")
+    patient = ("--set", "aggregation.deadline_s=120")  # on a busy machine, too, buffers get full
+    run = start("run", experiment, "--out", tmp_path / "out", "--slots", 2, "--json", *patient)
     assert run.wait() == 0, run.output
     summary = run.summary()
     assert set(summary) >= SUMMARY
@@ -70,20 +71,20 @@ def test_threads_of_one_process_over_a_rabbitmq_that_runs(
 
 
 def test_ctrl_c_stops_cleanly_says_how_to_resume_and_the_same_out_does(
-    start: Start, experiment: Path, tmp_path: Path
+    start: Start, resting: Path, tmp_path: Path
 ) -> None:
     # Given a run in the middle
     out = tmp_path / "out"
     fewer = ("--set", "experiment.versions=12")
-    run = start("run", experiment, "--out", out, *fewer)
+    run = start("run", resting, "--out", out, *fewer)
     wait_for_version(out, 3, run)
     # When it is interrupted
     run.kill(signal.SIGINT)
     # Then it ends with the shell's code for that, and the line to type
     assert run.wait() == 130, run.output
-    assert f"fluffle run {experiment} {' '.join(fewer)} --out {out}" in " ".join(run.output.split())
+    assert f"fluffle run {resting} {' '.join(fewer)} --out {out}" in " ".join(run.output.split())
     # And that line goes on
-    again = start("run", experiment, "--out", out, "--json", *fewer)
+    again = start("run", resting, "--out", out, "--json", *fewer)
     assert again.wait() == 0, again.output
     assert "resuming at version" in again.output
     assert again.summary()["updates_counted"] == 36

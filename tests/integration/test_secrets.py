@@ -11,6 +11,7 @@ import pytest
 
 from fluffle.schemas import MayPass
 from tests.broker.tls import PASSWORD, SITE, Certificates, SecureNode
+from tests.fluffle.toy import write_toy
 from tests.integration.processes import Start, Started, verified, wait_for_version
 from tests.integration.test_errors import refused
 
@@ -125,17 +126,17 @@ def test_a_run_with_worker_processes_hands_on_what_it_was_told_by_its_environmen
     start: Start,
     site: Site,
     federation: str,
-    secret: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # Given files named by the environment
     for name, value in site.environment.items():
         monkeypatch.setenv(name, value)
-    # When an experiment runs with worker processes
-    out = tmp_path / "out"
+    # When an experiment runs with worker processes, whose task needs no TensorFlow
+    out, toy = tmp_path / "out", write_toy(tmp_path / "toy")
+    slowly = ("--set", "devices.delay_s=0.01", "--set", "participation.pause_s=[0.2, 0.2]")
     run = start(
-        *("run", secret, "--out", out, "--workers", 1, "--federation", federation, "--json")
+        *("run", toy, "--out", out, "--workers", 1, "--federation", federation, "--json"), *slowly
     )
     wait_for_version(out, 1, run)
     seen = titles(run)

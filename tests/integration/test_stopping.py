@@ -5,26 +5,25 @@ from __future__ import annotations
 import json
 import shlex
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from fluffle.broker.admin.node import Node
-from tests.integration.processes import PATIENCE_S, Start, verified, wait_for_version, wait_until
+from tests.forked import fluffle
+from tests.integration.processes import Start, verified, wait_for_version, wait_until
 
 
 @pytest.mark.tensorflow
 @pytest.mark.slow
 def test_a_stopped_run_says_so_and_its_last_line_can_be_pasted(
-    start: Start, experiment: Path, tmp_path: Path
+    start: Start, resting: Path, tmp_path: Path
 ) -> None:
     # Given a run with a folder and a setting that a shell would take apart
     out = tmp_path / "my run"
     settings = ["training.optimizer = 'sgd'", "evaluation.every_updates=0"]
     options = [word for setting in settings for word in ("--set", setting)]
-    arguments = ["run", experiment, "--slots", "1", *options, "--json", "--out", out]
+    arguments = ["run", resting, "--slots", "1", *options, "--json", "--out", out]
     one = start("--log-level", "info", *arguments)
     wait_for_version(out, 2, one)
     # When it is stopped
@@ -40,8 +39,7 @@ def test_a_stopped_run_says_so_and_its_last_line_can_be_pasted(
     assert words[-2:] == ["--out", str(out)]
     assert words.index("--log-level") < words.index("run") < words.index("--slots")
     less = ["--set", f"experiment.versions={summary['versions'] + 2}"]
-    command = [sys.executable, "-m", "fluffle", *words[words.index("fluffle") + 1 :], *less]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+    done = fluffle(*words[words.index("fluffle") + 1 :], *less)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout.splitlines()[-1])["status"] == "finished"
     assert "resuming at version" in done.stderr

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
 from fluffle.broker.admin.permissions import of_onlooker
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
@@ -20,6 +19,7 @@ from tests.fluffle.browser import Browser, chromium
 from tests.fluffle.test_watch import MARKUP, write_crowd
 from tests.fluffle.toy import write_toy
 from tests.integration.processes import Start, Started, verified, wait_for_version, wait_until
+from tests.node import Node
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
 
@@ -39,10 +39,20 @@ return [...document.querySelectorAll('.scroll')]
 WIDER = "return document.documentElement.scrollWidth - document.documentElement.clientWidth"
 
 
-@pytest.fixture
-def browser(tmp_path: Path) -> Iterator[Browser]:
-    with chromium(tmp_path) as one:
+@pytest.fixture(scope="module")
+def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with chromium(tmp_path_factory.mktemp("browser")) as one:
         yield one
+
+
+@pytest.fixture
+def browser(window: Browser) -> Iterator[Browser]:
+    """The window, without a page, messages or a screen size of an earlier test."""
+    window.console()
+    yield window
+    window.open("about:blank")
+    window.command("Emulation.clearDeviceMetricsOverride")
+    window.command("Emulation.setEmulatedMedia", features=[])
 
 
 def seen(browser: Browser) -> str:
