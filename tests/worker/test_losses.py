@@ -180,3 +180,53 @@ def test_a_mistake_is_named_before_a_run_begins(attributes: dict[str, Any], says
 def test_what_is_right_goes_through() -> None:
     for task in (Prices, Symptoms, Text):
         try_out(task(1, PartitionTable(), 42))
+
+
+def squared(y, predicted):
+    return keras.ops.square(keras.ops.reshape(y, (-1,)) - keras.ops.reshape(predicted, (-1,)))
+
+
+@pytest.mark.parametrize(
+    ("loss", "name"),
+    [
+        (squared, "mse"),
+        (keras.losses.huber, "huber"),  # its third parameter would take the predictions
+        (lambda self, y, predicted: squared(y, predicted), "mse"),
+        (lambda task, y, predicted: squared(y, predicted), "mse"),
+    ],
+)
+def test_a_function_in_the_class_is_a_loss_or_metric_with_or_without_self(loss, name):
+    found = []
+    for given in (loss, name):
+        trainer = Trainer(plan(type("Function", (Prices,), {"loss": given, "metrics": squared})))
+        found.append(trainer.evaluate(trainer.initial())[0])
+    assert found[0] == pytest.approx(found[1], rel=1e-5)
+    assert found[0]["squared"] > 0
+
+
+@pytest.mark.parametrize("by_name", [True, False])
+def test_an_output_without_a_loss_needs_no_target(by_name):
+    def model(self):
+        inputs = keras.Input((3,))
+        features = layers.Dense(4)(inputs)
+        price = layers.Dense(1)(features)
+        outputs = {"price": price, "features": features} if by_name else [features, price]
+        return keras.Model(inputs, outputs)
+
+    def dataset(self):
+        x, y = Prices.dataset(self)
+        return Examples(x, {"price": y} if by_name else y)
+
+    loss = {"price": "mse"} if by_name else [None, "mse"]
+    task = type(
+        "Two", (Prices,), {"loss": loss, "metrics": None, "model": model, "dataset": dataset}
+    )
+    try_out(task(1, PartitionTable(), 42))
+    trainer = Trainer(plan(task))
+    trained = trainer.train(trainer.initial(), Job("0", 0)).tensors
+    # Then the loss is that of the output that has one
+    x, y = Prices.dataset(None)
+    kernel, bias, last_kernel, last_bias = trained.values()
+    expected = np.mean((((x @ kernel + bias) @ last_kernel + last_bias)[:, 0] - y) ** 2)
+    assert trainer.evaluate(trained)[0]["loss"] == pytest.approx(expected, rel=1e-3, abs=1e-5)
+    assert expected < np.var(y) / 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -49,7 +50,8 @@ def compile_model(
         optimizer=optimizer,
         loss=_each(lambda loss: _known(loss, "loss", keras.losses.get, keras.losses), loss),
         loss_weights=_said(task, model, "loss_weights"),
-        **{"weighted_metrics" if weighted else "metrics": _each(_Metrics().made, metrics)},
+        # With an empty list of metrics, Keras would need a target for each output.
+        **{"weighted_metrics" if weighted else "metrics": _each(_Metrics().made, metrics) or None},
     )
 
 
@@ -73,10 +75,20 @@ def _said(task: Task, model: keras.Model, name: str) -> Any:
     from fluffle.worker.tasks.task import Task
 
     own = getattr(task, name)
+    if inspect.ismethod(own) and own.__self__ is task and not _is_method(own.__func__):
+        return own.__func__  # Python binds the function in ``loss = my_function`` as a method
     if not model.compiled or own is not getattr(Task, name):
         return own
     given = compiled_with(model)[name]
     return own if given is None else given
+
+
+def _is_method(function: Callable[..., Any]) -> bool:
+    """Returns whether a loss or a metric takes the task before its targets and predictions."""
+    parameters = inspect.signature(function).parameters
+    needed = [one for one in parameters.values() if one.default is one.empty]
+    positional = sum(one.kind <= one.POSITIONAL_OR_KEYWORD for one in needed)
+    return next(iter(parameters), "") == "self" or positional > 2
 
 
 def compiled_with(model: keras.Model) -> dict[str, Any]:

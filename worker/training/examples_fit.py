@@ -6,6 +6,7 @@ Keras reports many mistakes in examples late or in unclear words, and some mista
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -55,14 +56,21 @@ def check_arrays(part: str, examples: Examples) -> None:
             )
 
 
-def check_outputs(part: str, model: keras.Model, examples: Examples) -> None:
-    """Check that there are as many targets as the model has outputs. Raises: UserError."""
+def check_outputs(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
+    """Check that each output with a loss has a target. Raises: UserError."""
     outputs, targets = getattr(model, "outputs", None) or (), len([*named_leaves(examples.y, "y")])
-    if len(outputs) > 1 and targets != len(outputs):
+    if len(outputs) > 1 and targets not in (len(outputs), _losses(loss_of(task, model))):
         raise UserError(
             f"{part}(): the model has {len(outputs)} outputs, but y has {targets}. Return one "
             "array for each output, in a list, tuple or dict like the model's."
         )
+
+
+def _losses(loss: LossOrMetric) -> int | None:
+    """If the outputs have their own losses, returns how many have one. The others need no y."""
+    if isinstance(loss, Mapping):
+        loss = [*loss.values()]
+    return sum(one is not None for one in loss) if isinstance(loss, list | tuple) else None
 
 
 def check_last_layer(model: keras.Model) -> None:

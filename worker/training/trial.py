@@ -111,7 +111,7 @@ def _trace(task: Task, experiment: Experiment) -> None:
     for part in ("dataset", "test"):
         examples = examples_of(task, part)
         check_arrays(part, examples)
-        check_outputs(part, model, examples)
+        check_outputs(task, part, examples, model)
         check_labels(task, part, examples, model)
         check_tokens(task, part, examples, model)
         if not (has_own(model, "train_step") or has_own(model, "test_step")):
@@ -175,7 +175,7 @@ def try_out(
         check_arrays(part, examples)
         first = itemgetter(slice(batch_of(model) or _BATCH))
         x, y = (mapped(partial(tensor, part=part), mapped(first, one)) for one in examples)
-        check_outputs(part, model, examples)
+        check_outputs(task, part, examples, model)
         check_tokens(task, part, examples, model)
         if own_step and part == "dataset":
             _step_itself(model, "train_step", (task.preprocess(x), y))
