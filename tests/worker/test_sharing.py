@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import gc
+import subprocess
+import sys
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +14,7 @@ import pytest
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.plugins import user_code
-from fluffle.schemas import Experiment
+from fluffle.schemas import Experiment, Plan
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.tasks.stored import DigitsLr
 from fluffle.worker.training.sharing import Trainers
@@ -84,3 +88,43 @@ def test_a_users_task_is_compiled_anew_for_each_run(tmp_path: Path) -> None:
         shared = run(tmp_path / f"shared-{seed}", trainers, name, **tables)
         assert shared == run(tmp_path / f"alone-{seed}", None, name, **tables)
     assert (trainers.built, trainers.reused) == (2, 0)
+
+
+def test_a_trainer_that_no_other_run_can_use_is_not_kept() -> None:
+    experiment = Experiment.model_validate({"task": {"name": user_code.give(Scaled), "clients": 2}})
+    trainers = Trainers()
+    trainer = weakref.ref(trainers.of(Plan.of(experiment, "delta")))
+    trainers.end()
+    gc.collect()
+    assert trainer() is None
+
+
+#: Prints after each run of a sweep how many bytes of arrays JAX holds.
+ON_JAX = """
+import gc
+from pathlib import Path
+
+from fluffle.aggregator.run_context import RunContext
+from fluffle.api.sources import resolve
+from fluffle.display import Display
+from fluffle.launch import launch
+from fluffle.worker.training.sharing import Trainers
+
+trainers = Trainers()
+for seed in (1, 2, 3):
+    told = {"task": "digits-lr", "clients": 3, "versions": 1, "engine": "jax", "seed": seed}
+    experiment = resolve({"evaluation": {"every_updates": 0}}, told).experiment
+    with Display("run", quiet=True) as display:
+        launch(RunContext(experiment, Path(str(seed)), clock="virtual"), display, shared=trainers)
+    import jax
+
+    gc.collect()
+    print(sum(array.nbytes for array in jax.live_arrays()))
+"""
+
+
+def test_a_sweep_on_jax_does_not_keep_the_examples_of_each_run(tmp_path: Path) -> None:
+    pytest.importorskip("jax", reason="the extra jax is not installed")
+    said = subprocess.check_output([sys.executable, "-c", ON_JAX], cwd=tmp_path, text=True)
+    first, _, last = map(int, said.split())
+    assert last < 1.5 * first

@@ -39,7 +39,7 @@ class Trainers:
 
     def __init__(self, make: Callable[[Plan], LocalTrainer] = make_trainer) -> None:
         self._make = make
-        self._idle: list[LocalTrainer] = []
+        self._idle: list[Trainer] = []
         self._lent: list[LocalTrainer] = []
         #: How many trainers were built, and how often a trainer was reused.
         self.built = self.reused = 0
@@ -50,24 +50,26 @@ class Trainers:
 
         Raises: the errors of building a trainer.
         """
-        for trainer in list(self._idle):
-            if _takes(trainer, plan):
+        for idle in list(self._idle):
+            if _takes(idle, plan):
                 try:
-                    self._idle.remove(trainer)
+                    self._idle.remove(idle)
                 except ValueError:  # another thread has taken this trainer
                     continue
-                trainer.adopt(plan)
+                idle.adopt(plan)
                 self.reused += 1
-                self._lent.append(trainer)
-                return trainer
+                self._lent.append(idle)
+                return idle
         trainer = self._make(plan)
         self.built += 1
         self._lent.append(trainer)
         return trainer
 
     def end(self) -> None:
-        """Take back all trainers at the end of a run, so that the next run can use them."""
-        self._idle = [*self._lent, *self._idle][:_IDLE]
+        """Take back all trainers at the end of a run. Keeps only those that another run can use,
+        because a trainer holds its compiled code and a copy of the examples.
+        """
+        self._idle = [*filter(_can_adopt, self._lent), *self._idle][:_IDLE]
         self._lent = []
 
 
@@ -85,14 +87,18 @@ def shape_of(plan: Plan) -> Plan:
     )
 
 
-def _takes(trainer: LocalTrainer, plan: Plan) -> TypeGuard[Trainer]:
-    """Returns whether this trainer can take over the plan with ``adopt``."""
-    if type(trainer).__module__ != _MODULE:  # other trainers cannot adopt another plan
+def _can_adopt(trainer: LocalTrainer) -> TypeGuard[Trainer]:
+    """Returns whether this trainer can continue with any other plan."""
+    if type(trainer).__module__ != _MODULE:  # other trainers have no method ``adopt``
         return False
     ours = cast("Trainer", trainer)
-    before, task = ours.plan, ours.task
-    if type(task) not in TASKS.values() or plan.training.algorithm not in (None, *ALGORITHMS):
-        return False
+    is_built_in = ours.plan.training.algorithm in (None, *ALGORITHMS)
+    return is_built_in and type(ours.task) in TASKS.values()
+
+
+def _takes(trainer: Trainer, plan: Plan) -> bool:
+    """Returns whether this trainer can take over the plan with ``adopt``."""
+    before, task = trainer.plan, trainer.task
     if before == plan:
         return True
     if plan.weights is not None or shape_of(before) != shape_of(plan):
