@@ -37,7 +37,7 @@ def main() -> None:
         port = broker.worker(worker, 1)
         try:
             shared = SlotContext(
-                worker_id=worker, port=port, shutdown=Shutdown(), journal=kept, states=states
+                worker_id=worker, port=port, shutdown=Shutdown(port), journal=kept, states=states
             )
             WorkerService(shared, 1).run()
         except BaseException as error:
