@@ -79,6 +79,34 @@ def test_parts_of_tensorflow_that_training_does_not_use_are_imported_when_they_a
     assert done.stdout.split() == ["False", "False", "a", "DEFAULT", "Session", "True"], done.stderr
 
 
+@pytest.mark.thorough
+def test_a_later_import_replaces_no_other_part_of_tensorflow() -> None:
+    done = run(
+        "from fluffle.worker.training.runtime import configure; configure(1)\n"
+        "import tensorflow as tf; from operator import attrgetter\n"
+        "from fluffle.worker.training.lean_import import _UNUSED\n"
+        "before = dict(vars(tf))\n"
+        "for part in (*_UNUSED, 'saved_model'): hasattr(attrgetter(part)(tf), 'anything')\n"
+        "print([name for name in before if not vars(tf)[name] is before[name]])"
+    )
+    assert done.stdout.strip() == "[]", done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("used", "name"),
+    [("nn.RNNCellDropoutWrapper", "DropoutWrapper"), ("saved_model.load", "load")],
+)
+def test_the_old_keras_in_tensorflow_is_imported_when_it_is_needed(used: str, name: str) -> None:
+    done = run(
+        "import sys; from fluffle.worker.training.runtime import configure; configure(1)\n"
+        "import tensorflow as tf; print('tensorflow.python.keras' in sys.modules)\n"
+        f"print(tf.{used}.__name__, 'tensorflow.python.keras' in sys.modules)\n"
+        "print(hasattr(tf.nn, 'unknown'))"
+    )
+    assert done.stdout.split() == ["False", name, "True", "False"], done.stderr
+
+
 @pytest.mark.parametrize(
     ("engine", "first"),
     [

@@ -2,13 +2,13 @@
 
 TensorFlow and Keras import several optional packages if these are installed. For example, they
 import JAX for a converter, Matplotlib for image galleries, pandas to recognise its tables, IPython
-for notebooks, and SciPy for sound and for old versions of Keras. These packages take a third of the
-import time, and 80 MB in each process. So while TensorFlow and Keras are imported, stand-ins
-replace packages that are not imported yet. The real package is imported when code first uses its
-stand-in. Trainings on JAX do not import TensorFlow.
+for notebooks, and SciPy for sound. These packages take a third of the import time, and 80 MB in
+each process. So while TensorFlow and Keras are imported, stand-ins replace packages that are not
+imported yet. The real package is imported when code first uses its stand-in. Trainings on JAX do
+not import TensorFlow.
 
-TensorFlow itself also has parts that training does not use, such as the interface of TensorFlow 1.
-Stand-ins replace these parts, too.
+TensorFlow itself also has parts that training does not use, such as the interface of TensorFlow 1
+and a copy of an old Keras. Stand-ins replace these parts, too.
 """
 
 from __future__ import annotations
@@ -18,12 +18,17 @@ import gc
 import importlib
 import sys
 import typing
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
+
+#: A module in TensorFlow's own copy of an old Keras. ``tf.nn`` imports this whole copy, only to
+#: offer these three classes, whose names there begin with "RNNCell".
+_OLD_CELLS = "tensorflow.python.keras.layers.rnn_cell_wrapper_v2"
+_WRAPPERS = ("DeviceWrapper", "DropoutWrapper", "ResidualWrapper")
 
 
 class _Later(ModuleType):
@@ -35,6 +40,15 @@ class _Later(ModuleType):
         if sys.modules.get(self.__name__) is self:
             del sys.modules[self.__name__]
         return getattr(importlib.import_module(self.__name__), name)
+
+
+class _LaterWithOldKeras(_Later):
+    """Like ``_Later``, but first imports TensorFlow's own copy of an old Keras."""
+
+    def __getattr__(self, name: str) -> Any:
+        if not name.startswith("__"):
+            importlib.import_module(_OLD_CELLS)
+        return super().__getattr__(name)
 
 
 class _Kind(type):
@@ -67,6 +81,12 @@ def _pandas() -> dict[str, ModuleType | None]:
     return {"pandas": package}
 
 
+def _old_cells() -> dict[str, ModuleType | None]:
+    module = _Later(_OLD_CELLS)
+    vars(module).update(dict.fromkeys(_WRAPPERS))
+    return {_OLD_CELLS: module}
+
+
 #: For each module, stand-ins for the packages that it imports. None means that the module works
 #: without the package.
 _LOOKS_FOR: Mapping[str, Any] = {
@@ -76,20 +96,26 @@ _LOOKS_FOR: Mapping[str, Any] = {
     "keras.src.utils.audio_dataset_utils": lambda: _package("scipy", "signal", "io", "io.wavfile"),
     "keras.src.visualization.plot_bounding_box_gallery": _matplotlib,
     "keras.src.visualization.plot_image_gallery": _matplotlib,
+    "tensorflow._api.v2.nn": _old_cells,
     "tensorflow.lite.python.util": lambda: {"jax": None},
-    "tensorflow.python.keras.engine.training_arrays_v1": lambda: {"scipy": None},
-    "tensorflow.python.keras.engine.training_v1": lambda: {"scipy": None},
 }
 
 
 #: Parts of TensorFlow's public interface that training does not use: ``tf.compat`` and so on.
+#: ``tf.lite`` and ``tf.distribute.experimental`` cannot have stand-ins. They import TensorFlow's
+#: folders ``lite`` and ``distribute``, which would then replace the public modules of these names.
 _UNUSED = (
     "__internal__.distribute.combinations",
     "__internal__.distribute.multi_process_runner",
     "__internal__.feature_column",
+    "__internal__.mixed_precision",
+    "__internal__.saved_model",
     "__internal__.test",
+    "__internal__.train",
     "compat",
     "debugging",
+    "distribute.cluster_resolver",
+    "distribute.coordinator",
     "experimental.dtensor",
     "experimental.numpy",
     "experimental.tensorrt",
@@ -97,10 +123,10 @@ _UNUSED = (
     "quantization",
     "test",
     "tpu",
+    "train",
 )
-
-#: The module with Keras's own stand-ins for packages that it may use.
-_STAND_INS = "keras.src.utils.module_utils"
+#: ``tf.saved_model`` needs the old Keras to load the optimizers in old models.
+_SAVED_MODEL = "tensorflow._api.v2.saved_model"
 
 
 def _without_tensorflow(module: ModuleType) -> None:
@@ -113,11 +139,32 @@ def _without_tensorflow(module: ModuleType) -> None:
     lazy.__class__ = type("TensorFlow", (type(lazy),), {"available": is_imported})
 
 
+def _with_later_cells(module: ModuleType) -> None:
+    """Make ``tf.nn`` import the old Keras only when code uses one of its classes."""
+    names = {f"RNNCell{name}": name for name in _WRAPPERS}
+
+    def imported(name: str) -> Any:
+        if name not in names:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(_OLD_CELLS), names[name])
+
+    for name in names:
+        vars(module).pop(name, None)
+    vars(module)["__getattr__"] = imported
+
+
+#: For each module, a function that changes the module after its import.
+_CHANGES: Mapping[str, Callable[[ModuleType], None]] = {
+    "keras.src.utils.module_utils": _without_tensorflow,
+    "tensorflow._api.v2.nn": _with_later_cells,
+}
+
+
 class _Finder(MetaPathFinder):
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        is_changed = name in _LOOKS_FOR or name == _STAND_INS
+        is_changed = name in _LOOKS_FOR or name in _CHANGES
         spec = PathFinder.find_spec(name, path, target) if is_changed else None
         if spec is None or spec.loader is None:
             return None
@@ -126,8 +173,8 @@ class _Finder(MetaPathFinder):
         def exec_module(module: ModuleType) -> None:
             with _in_place(_LOOKS_FOR[name]() if name in _LOOKS_FOR else {}):
                 execute(module)
-            if name == _STAND_INS:
-                _without_tensorflow(module)
+            if name in _CHANGES:
+                _CHANGES[name](module)
 
         spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec
@@ -141,6 +188,7 @@ def lean() -> Iterator[None]:
     finder = _Finder()
     sys.meta_path.insert(0, finder)
     unused = {name: _Later(name) for name in (f"tensorflow._api.v2.{one}" for one in _UNUSED)}
+    unused[_SAVED_MODEL] = _LaterWithOldKeras(_SAVED_MODEL)
     try:
         with _in_place(unused), _without_collections(), _compiled_once():
             yield
