@@ -18,6 +18,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from fluffle.aggregator.ledger.view import opened
+
 ROOT = Path(__file__).parents[2]
 SEED = str(ROOT / "experiments" / "seed.toml")
 FLUFFLE = [sys.executable, "-m", "fluffle"]
@@ -33,10 +35,14 @@ def bare(threads: int, updates: int) -> float:
 
 
 def run(*flags: str) -> dict[str, Any]:
-    """Returns the summary of a whole run."""
+    """Returns the summary of a whole run. ``after_start`` is like ``train_fraction``, but without
+    the updates of version 1, for which the slots also import and compile.
+    """
     with tempfile.TemporaryDirectory() as folder:
         output = _output([*FLUFFLE, "run", SEED, "--out", f"{folder}/out", "--json", *flags])
-    return dict(json.loads(output.splitlines()[-1]))
+        with opened(Path(folder, "out")) as ledger:
+            rows = ledger.query("SELECT SUM(train_s) / SUM(slot_s) FROM updates WHERE version > 1")
+    return {**json.loads(output.splitlines()[-1]), "after_start": rows[0][0]}
 
 
 def aggregator_alone(slots: int, *flags: str) -> dict[str, Any]:
@@ -99,9 +105,11 @@ def main() -> None:
     print(f"| local RabbitMQ / embedded | {median['local'] / median['embedded']:.2f} | ≥ 0.8 |")
     print(f"| peak memory, embedded, with evaluation | {whole['peak_rss_mb']:.0f} MB | ≤ 900 MB |")
     print(f"| peak memory, `fluffle aggregator` | {alone['peak_rss_mb']:.0f} MB | ≤ 150 MB |")
+    print(f"| slots train, whole run | {whole['train_fraction']:.3f} | ≥ 0.97 |")
+    print(f"| slots train, after version 1 | {whole['after_start']:.3f} | |")
     print(f"\nbare loop {_spread(rates['bare'])}, embedded {_spread(rates['embedded'])}, ", end="")
     print(f"local {_spread(rates['local'])} updates/s (median, lowest to highest)")
-    print(f"accuracy at the end {whole['accuracy']:.4f}, training {whole['train_fraction']:.1%}")
+    print(f"accuracy at the end {whole['accuracy']:.4f}")
 
 
 def _spread(values: list[float]) -> str:

@@ -1,0 +1,71 @@
+"""Measures the seconds from the start of a command to the first update; prints a table.
+
+python benchmarks/start/measure.py [--repeats 5] [--other FOLDER]
+
+Each run makes one version from one update. The ledger has the time of this version.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sqlite3
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import closing
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+MNIST = str(ROOT / "experiments" / "mnist.toml")
+SHORT = ["--set", "experiment.versions=1", "--set", "aggregation.quorum=1", "--out", "out"]
+SCRIPT = f"import fluffle as fl; fl.run({MNIST!r}, versions=1, quorum=1, out='out')"
+COMMANDS = {
+    "`fluffle run mnist`": ["-m", "fluffle", "run", MNIST, *SHORT],
+    "`fl.run` in a new process": ["-c", SCRIPT],
+    "first run of `fluffle sweep`": ["-m", "fluffle", "sweep", MNIST, "--seeds", "1", *SHORT],
+}
+
+
+def seconds(words: list[str], checkout: Path) -> float:
+    """Run Python with these words and the Fluffle of this checkout. Returns the seconds until
+    version 1.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        path = checkout / "src" if (checkout / "src").is_dir() else checkout
+        environment = os.environ | {"PYTHONPATH": str(path.resolve())}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # as after an installation
+        started = time.time()
+        done = subprocess.run(
+            [sys.executable, *words], cwd=folder, env=environment, capture_output=True, text=True
+        )
+        if done.returncode:
+            sys.exit(f"{' '.join(words)}\n{done.stderr}")
+        (file,) = Path(folder).rglob("ledger.sqlite")
+        with closing(sqlite3.connect(file)) as ledger:
+            (made_at,) = ledger.execute("SELECT made_at FROM versions WHERE version = 1").fetchone()
+    return float(made_at) - started
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--other", type=Path, help="a checkout of another version, to compare")
+    told = parser.parse_args()
+    checkouts = {"this version": ROOT} | ({"other version": told.other} if told.other else {})
+    print(f"| seconds to the first update | {' | '.join(checkouts)} |")
+    print("| --- " * (1 + len(checkouts)) + "|")
+    for title, words in COMMANDS.items():
+        # The versions alternate, so that a slow minute slows both.
+        rounds = [[seconds(words, one) for one in checkouts.values()] for _ in range(told.repeats)]
+        cells = [
+            f"{statistics.median(found):.1f} ({min(found):.1f} to {max(found):.1f})"
+            for found in zip(*rounds, strict=True)
+        ]
+        print(f"| {title} | {' | '.join(cells)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()
