@@ -64,13 +64,16 @@ def launch(
     configure(placement.slots, experiment.training.engine)  # before code that may import the engine
     transforms.check(experiment.update or (), code)
     prepare(experiment.task.name, display.fetching, code)
+    # Plans name this folder by its absolute path. With another path, the process would load the
+    # task twice: for the checks, and for the run.
+    code = code.absolute()
     if "kind" in experiment.partition.model_fields_set:
         _log.info("Partition: %s", describe(experiment.partition))
     if check_algorithm(experiment.training, code):
         experiment = keeping_state(experiment, folder)
     with as_python_warnings():
         check(experiment, code)
-    run = replace(run, experiment=experiment)
+    run = replace(run, experiment=experiment, code=code)
     if initial is not None:
         if not isinstance(initial, Mapping):
             initial = initial_weights(initial, experiment, code)
