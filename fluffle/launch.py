@@ -51,7 +51,7 @@ def launch(
     from fluffle.running import run_here
     from fluffle.worker.tasks.registry import prepare, use
     from fluffle.worker.training.algorithms.registry import check as check_algorithm
-    from fluffle.worker.training.runtime import configure
+    from fluffle.worker.training.runtime import configure, release_memory
     from fluffle.worker.training.trial import check
 
     experiment, folder, code = run.experiment, run.folder, run.code
@@ -62,6 +62,8 @@ def launch(
     experiment = resolved(experiment, folder, code)
     placement = placement.with_slots(experiment, run.clock)
     configure(placement.slots, experiment.training.engine)  # before code that may import the engine
+    if shared is not None and experiment.training.engine == "jax":
+        release_memory()  # otherwise a sweep grows with each run
     transforms.check(experiment.update or (), code)
     prepare(experiment.task.name, display.fetching, code)
     # Plans name this folder by its absolute path. With another path, the process would load the
