@@ -91,6 +91,7 @@ def test_a_users_task_is_compiled_anew_for_each_run(tmp_path: Path) -> None:
 
 
 def test_a_trainer_that_no_other_run_can_use_is_not_kept() -> None:
+    pytest.importorskip("keras")  # now, because its import can keep the callers' variables alive
     experiment = Experiment.model_validate({"task": {"name": user_code.give(Scaled), "clients": 2}})
     trainers = Trainers()
     trainer = weakref.ref(trainers.of(Plan.of(experiment, "delta")))
