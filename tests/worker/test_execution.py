@@ -5,8 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from typing import Any
 
 import pytest
+
+from fluffle.plugins import user_code
+from fluffle.schemas import Experiment, Plan
+from fluffle.worker.tasks.stored import DigitsLr
+from fluffle.worker.training.per_plan import make_trainer
 
 pytestmark = pytest.mark.tensorflow
 
@@ -39,3 +45,25 @@ def test_a_step_runs_where_tensorflow_compiles_graphs_by_itself():
         text=True,
     )
     assert done.stdout == "True\n", done.stderr
+
+
+class Counted(DigitsLr):
+    """A task that counts how often TensorFlow traces its step."""
+
+    traces = 0
+
+    def preprocess(self, x: Any) -> Any:
+        import tensorflow as tf
+
+        self.traces += not tf.executing_eagerly()
+        return super().preprocess(x)
+
+
+def test_compiling_ahead_traces_the_step_once() -> None:
+    tables = {
+        "task": {"name": user_code.give(Counted), "clients": 2},
+        "training": {"optimizer": "adam", "epochs": 1},
+    }
+    trainer: Any = make_trainer(Plan.of(Experiment.model_validate(tables), "delta"))
+    trainer.compile_ahead()
+    assert trainer.task.traces == 1

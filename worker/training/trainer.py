@@ -92,6 +92,8 @@ class Trainer(ModelTrainer):
         depends on what ``Algorithm.before`` returns in a turn.
         """
         if type(self) is Trainer and type(self._algorithm).before is Algorithm.before:
+            # If a step makes the optimizer's variables, TensorFlow traces the step twice.
+            assert self._local_optimizer
             assert self._training
 
     def adopt(self, plan: Plan) -> None:
