@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import subprocess
 import sys
 import weakref
@@ -100,9 +101,10 @@ def test_a_trainer_that_no_other_run_can_use_is_not_kept() -> None:
     assert trainer() is None
 
 
-#: Prints after each run of a sweep how many bytes of arrays JAX holds.
+#: Makes runs on JAX with these (seed, learning rate). After each run, prints the final weights'
+#: hash, how often a trainer was reused, and how many bytes of arrays JAX holds.
 ON_JAX = """
-import gc
+import gc, json, sys, tempfile
 from pathlib import Path
 
 from fluffle.aggregator.run_context import RunContext
@@ -112,20 +114,35 @@ from fluffle.launch import launch
 from fluffle.worker.training.sharing import Trainers
 
 trainers = Trainers()
-for seed in (1, 2, 3):
-    told = {"task": "digits-lr", "clients": 3, "versions": 1, "engine": "jax", "seed": seed}
-    experiment = resolve({"evaluation": {"every_updates": 0}}, told).experiment
+for seed, rate in json.loads(sys.argv[1]):
+    keys = {"task": "digits-lr", "clients": 3, "versions": 1, "engine": "jax", "partition": "iid"}
+    keys |= {"seed": seed, "learning_rate": rate, "evaluation.every_updates": 0}
+    folder = Path(tempfile.mkdtemp(dir="."))
+    run = RunContext(resolve({}, keys).experiment, folder, clock="virtual")
     with Display("run", quiet=True) as display:
-        launch(RunContext(experiment, Path(str(seed)), clock="virtual"), display, shared=trainers)
+        summary = launch(run, display, shared=trainers)
     import jax
 
     gc.collect()
-    print(sum(array.nbytes for array in jax.live_arrays()))
+    held = sum(array.nbytes for array in jax.live_arrays())
+    print(json.dumps([summary["weights_sha256"], trainers.reused, held]))
 """
 
 
-def test_a_sweep_on_jax_does_not_keep_the_examples_of_each_run(tmp_path: Path) -> None:
+def on_jax(folder: Path, *runs: tuple[int, float]) -> list[Any]:
     pytest.importorskip("jax", reason="the extra jax is not installed")
-    said = subprocess.check_output([sys.executable, "-c", ON_JAX], cwd=tmp_path, text=True)
-    first, _, last = map(int, said.split())
-    assert last < 1.5 * first
+    command = [sys.executable, "-c", ON_JAX, json.dumps(runs)]
+    return [*map(json.loads, subprocess.check_output(command, cwd=folder).splitlines())]
+
+
+@pytest.mark.thorough
+def test_runs_on_jax_share_their_programs_and_keep_their_bytes(tmp_path: Path) -> None:
+    _, (shared, reused, _) = on_jax(tmp_path, (1, 0.1), (2, 0.1))
+    ((alone, _, _),) = on_jax(tmp_path, (2, 0.1))
+    assert (shared, reused) == (alone, 1)
+
+
+@pytest.mark.thorough
+def test_a_sweep_on_jax_does_not_keep_the_examples_of_each_run(tmp_path: Path) -> None:
+    held = [held for _, _, held in on_jax(tmp_path, *((1, n / 10) for n in range(1, 7)))]
+    assert held[5] < 1.1 * held[3]

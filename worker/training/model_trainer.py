@@ -78,6 +78,12 @@ class ModelTrainer(ABC):
         part.
         """
 
+    def adopt(self, plan: Plan) -> None:
+        """Continue with another plan, for which the same compiled code works (see ``sharing``)."""
+        self.plan, self.task = plan, load_task(plan)
+        for made in ("_test_indices", "_by_client", "_decided_on"):
+            self.__dict__.pop(made, None)
+
     def initial(self) -> Tensors:
         """Returns the weights of version 0, which depend only on the plan's seed."""
         if self._travel is not None:

@@ -9,6 +9,7 @@ setting. So runs with a user's own code build new trainers.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
@@ -25,11 +26,16 @@ from fluffle.worker.training.per_plan import make_trainer
 from fluffle.worker.training.trained import LocalTrainer
 
 if TYPE_CHECKING:
+    from fluffle.worker.training.lanes.trainer import JaxTrainer
     from fluffle.worker.training.trainer import Trainer
 
-#: The number of unused trainers that are kept for the next run.
-_IDLE = 8
-_MODULE = "fluffle.worker.training.trainer"
+    Adopting = Trainer | JaxTrainer
+
+#: The number of unused trainers that are kept for the next run. A trainer on JAX needs more memory,
+#: because it has its own copy of the examples, and a program for each size of client.
+_IDLE, _IDLE_ON_JAX = 8, 3
+#: The modules of the trainers that can adopt another plan.
+_MODULES = ("fluffle.worker.training.trainer", "fluffle.worker.training.lanes.trainer")
 
 
 class Trainers:
@@ -39,38 +45,41 @@ class Trainers:
 
     def __init__(self, make: Callable[[Plan], LocalTrainer] = make_trainer) -> None:
         self._make = make
-        self._idle: list[Trainer] = []
-        self._lent: list[LocalTrainer] = []
+        self._lock = threading.Lock()
+        #: These lists have only trainers that another run can use. A trainer holds its compiled
+        #: code and the examples, so all other trainers must end with their run.
+        self._idle: list[Adopting] = []
+        self._lent: list[Adopting] = []
         #: How many trainers were built, and how often a trainer was reused.
         self.built = self.reused = 0
 
     def of(self, plan: Plan) -> LocalTrainer:
-        """Returns a trainer for this plan. No other thread gets this trainer before ``end`` is
-        called.
+        """Returns a trainer for this plan. On TensorFlow, no other thread gets this trainer
+        before ``end`` is called.
 
         Raises: the errors of building a trainer.
         """
-        for idle in list(self._idle):
-            if _takes(idle, plan):
-                try:
-                    self._idle.remove(idle)
-                except ValueError:  # another thread has taken this trainer
-                    continue
-                idle.adopt(plan)
-                self.reused += 1
-                self._lent.append(idle)
-                return idle
+        with self._lock:
+            # All threads share one trainer on JAX.
+            free = [*filter(_is_on_jax, self._lent), *self._idle]
+            if found := next((one for one in free if _takes(one, plan)), None):
+                if found in self._idle:
+                    self._idle.remove(found)
+                    found.adopt(plan)
+                    self.reused += 1
+                    self._lent.append(found)
+                return found
         trainer = self._make(plan)
-        self.built += 1
-        self._lent.append(trainer)
+        with self._lock:
+            self.built += 1
+            if _can_adopt(trainer) and trainer not in self._lent:
+                self._lent.append(trainer)
         return trainer
 
     def end(self) -> None:
-        """Take back all trainers at the end of a run. Keeps only those that another run can use,
-        because a trainer holds its compiled code and a copy of the examples.
-        """
-        self._idle = [*filter(_can_adopt, self._lent), *self._idle][:_IDLE]
-        self._lent = []
+        """Take back the trainers at the end of a run, so that the next run can use them."""
+        idle, self._lent = [*self._lent, *self._idle], []
+        self._idle = idle[: _IDLE_ON_JAX if any(map(_is_on_jax, idle)) else _IDLE]
 
 
 def shape_of(plan: Plan) -> Plan:
@@ -87,16 +96,20 @@ def shape_of(plan: Plan) -> Plan:
     )
 
 
-def _can_adopt(trainer: LocalTrainer) -> TypeGuard[Trainer]:
+def _can_adopt(trainer: LocalTrainer) -> TypeGuard[Adopting]:
     """Returns whether this trainer can continue with any other plan."""
-    if type(trainer).__module__ != _MODULE:  # other trainers have no method ``adopt``
+    if type(trainer).__module__ not in _MODULES:
         return False
-    ours = cast("Trainer", trainer)
+    ours = cast("Adopting", trainer)
     is_built_in = ours.plan.training.algorithm in (None, *ALGORITHMS)
     return is_built_in and type(ours.task) in TASKS.values()
 
 
-def _takes(trainer: Trainer, plan: Plan) -> bool:
+def _is_on_jax(trainer: Adopting) -> bool:
+    return trainer.plan.training.engine == "jax"
+
+
+def _takes(trainer: Adopting, plan: Plan) -> bool:
     """Returns whether this trainer can take over the plan with ``adopt``."""
     before, task = trainer.plan, trainer.task
     if before == plan:

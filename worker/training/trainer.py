@@ -21,7 +21,6 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array, misfit, model_groups, spec
 from fluffle.worker.tasks.losses import compile_model
-from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.weighting import along
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given, Turn
@@ -95,12 +94,6 @@ class Trainer(ModelTrainer):
             # If a step makes the optimizer's variables, TensorFlow traces the step twice.
             assert self._local_optimizer
             assert self._training
-
-    def adopt(self, plan: Plan) -> None:
-        """Continue with another plan, for which the same compiled code works (see ``sharing``)."""
-        self.plan, self.task = plan, load_task(plan)
-        for made in ("_test_indices", "_by_client", "_decided_on"):
-            self.__dict__.pop(made, None)
 
     def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
         """As ``LocalTrainer.train``. Another thread calls ``stop``, but only if the plan stops

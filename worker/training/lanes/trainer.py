@@ -78,6 +78,10 @@ class JaxTrainer(ModelTrainer):
         check_supported(self._model)
         compile_model(self.task, self._model, weighted=True)
 
+    def adopt(self, plan: Plan) -> None:
+        super().adopt(plan)
+        self.__dict__.pop("lanes", None)  # depends on the partition and the devices
+
     # ---- training
 
     @cached_property
