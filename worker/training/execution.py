@@ -2,10 +2,9 @@
 
 The default executor moves kernels between threads, which costs small models a third of their time.
 The single-threaded executor runs the kernels one by one in the calling thread. But only functions
-on the default executor get oneDNN's convolutions, which are twice as fast as TensorFlow's own
-convolutions. Therefore a model without convolutions runs single-threaded as a whole. With
-convolutions, each step is a separate single-threaded function. A loop on the default executor calls
-this function.
+on the default executor get oneDNN's kernels, with which convolutions and transformers are twice as
+fast. For these models, each step is therefore a separate single-threaded function, and a loop on
+the default executor calls this function. All other models run single-threaded as a whole.
 
 The single-threaded executor supports only the CPU, and hangs or crashes on some graphs that call
 functions (``tf.function`` within a layer, ``tf.while_loop``). Graphs with such function calls use
@@ -27,6 +26,8 @@ _DEFAULT, _SINGLE = "", "SINGLE_THREADED_EXECUTOR"
 #: The largest number of operations in a small graph. Tracing a larger graph again takes longer than
 #: computing metrics in each epoch.
 _SMALL = 500
+#: The matrix products of attention, and of dense layers on sequences.
+_OF_SEQUENCES = ("BatchMatMulV2", "Einsum")
 
 
 class Execution:
@@ -39,13 +40,15 @@ class Execution:
         function = tf.function(step, autograph=False, experimental_attributes={"_noinline": True})
         traced = function.get_concrete_function(tf.TensorSpec([None], tf.int32))
         operations = traced.graph.get_operations()
-        convolves = any("Conv" in operation.type for operation in operations)
         single = not (
             any(map(_calls, operations)) or _compiles() or tf.config.list_physical_devices("GPU")
         )
         #: Whether tracing another version of the step would take long.
         self.is_large = len(operations) > _SMALL
-        self._loop = _SINGLE if single and not convolves else _DEFAULT
+        kinds = {operation.type for operation in operations}
+        convolves = any("Conv" in kind for kind in kinds)
+        transforms = self.is_large and not kinds.isdisjoint(_OF_SEQUENCES)
+        self._loop = _SINGLE if single and not (convolves or transforms) else _DEFAULT
         self._body = _SINGLE if single else _DEFAULT
         self._step = partial(_inlined, traced) if self._loop else traced
 
