@@ -55,7 +55,9 @@ PROGRAMS = {
     "bare": Program("Fluffle's bare engine", "../bare.py", (60, 15)),
     "clock": Program("Fluffle's virtual clock", "virtual_clock.py", (60, 15)),
     "bare-jax": Program("Fluffle's bare engine, JAX", "../bare.py", (120, 15), more=("25",)),
-    "clock-jax": Program("virtual clock, JAX", "virtual_clock.py", (120, 15), more=("25",)),
+    "clock-jax": Program(
+        "Fluffle's virtual clock, JAX", "virtual_clock.py", (120, 15), more=("25",)
+    ),
     "pfl": Program("pfl-research", "pfl_research.py", (16, 8), "pfl==0.6.0", TORCHRUN),
     "blazefl": Program("BlazeFL", "blaze.py", (20, 10), BLAZEFL, ("-Xgil=0",)),
     "flower": Program("Flower", "flower_simulation.py", (3, 3), "flwr[simulation]==1.42.0"),
@@ -86,7 +88,7 @@ def main() -> None:
         for workload in WORKLOADS:
             rate, peak = (statistics.median(c) for c in zip(*found[workload, name], strict=True))
             clock = statistics.median(one for one, _ in found.get((workload, "clock"), [(rate, 0)]))
-            cells.append(f"{rate:.3g} ({rate / clock:.2g} ×)")
+            cells.append(f"{float(f'{rate:.3g}'):,g} ({rate / clock:.2g} ×)")
             most = max(most, peak)
         title = " ".join([PROGRAMS[name].title, *PROGRAMS[name].packages.split("==")[1:]])
         print(f"| {title} | {' | '.join(cells)} | {most:.0f} MB |")
