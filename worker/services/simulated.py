@@ -31,7 +31,7 @@ class SimulatedDevices:
         self._lost: Counter[str] = Counter()
         self._lost_for: tuple[str, int] | None = None
 
-    def train(self, assignment: Assignment, model: GlobalModel) -> turn.Training:
+    def train(self, assignment: Assignment, model: GlobalModel) -> turn.TrainingActions:
         """Train the client on its simulated device. Returns the reply to the action ``Train``, or
         None if the device loses the turn.
         """
@@ -47,7 +47,7 @@ class SimulatedDevices:
             self._lost_for = version
         return self._lost.get(assignment.assignment_id, 0)
 
-    def _train(self, assignment: Assignment, plan: Plan) -> turn.Training:
+    def _train(self, assignment: Assignment, plan: Plan) -> turn.TrainingActions:
         client = assignment.client
         try:
             devices = self._devices.of(plan)

@@ -154,16 +154,17 @@ Action = Initialise | Fetch | Train | Submit | Report | Pause | Available | Begi
 #: If a docstring names no reply, the reply is None.
 Actions = Generator[Action, Any, None]
 #: The actions of a training. Their result is the reply to ``Train``.
-Training = Generator[Action, Any, ClientUpdate | BaseException | Stopped | None]
+TrainingActions = Generator[Action, Any, ClientUpdate | BaseException | Stopped | None]
 
 
-def _train_at_once(assignment: Assignment, model: GlobalModel) -> Training:
+def _train_at_once(assignment: Assignment, model: GlobalModel) -> TrainingActions:
     result: ClientUpdate | BaseException | Stopped = yield Train(assignment, model)
     return result
 
 
 def turn_of(
-    assignment: Assignment, train: Callable[[Assignment, GlobalModel], Training] | None = None
+    assignment: Assignment,
+    train: Callable[[Assignment, GlobalModel], TrainingActions] | None = None,
 ) -> Actions:
     """Returns the actions of the turn that an assignment asks for. ``train``: how a simulated
     device trains. Default: only the action ``Train``.
