@@ -2,7 +2,8 @@
 
 Under the virtual clock, one thread plays the aggregator and all clients. This thread takes every
 turn and every answer at the moment when it was sent. So no message can wait, expire or be delivered
-again, and nothing needs an ack. Only the helper of secure aggregation uses the embedded broker.
+again, and nothing needs an ack. The embedded broker still keeps the newest model, and connects the
+helper of secure aggregation.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class DirectPort(EmbeddedAggregatorPort):
         return self.answers.popleft() if self.answers else None
 
     def ack(self, deliveries: Iterable[Delivery]) -> None:
-        """Does nothing."""
+        """Does nothing, because no queue keeps the messages."""
 
     def reject(self, delivery: Delivery, reason: str) -> None:
         """Does nothing. The ledger has the reason."""

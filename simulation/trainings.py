@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.norms import measured
+from fluffle.aggregator.coordinator.norms import measure_together
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.errors import contained
 from fluffle.schemas.sizes import MIB
@@ -186,4 +186,4 @@ class Trainings:
             return [None] * len(block)
         with np.errstate(all="ignore"):  # ``make_update`` reports values that are not finite
             updates = [to_send(training.step, trained) for training, trained in block]
-        return measured(updates, model.tensors, model.plan.sends)
+        return measure_together(updates, model.tensors, model.plan.sends)

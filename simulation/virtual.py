@@ -154,7 +154,7 @@ class VirtualRun:
             busy = bool(self._port.turns)
             while self._port.turns:
                 clients.take(self._port.turns.popleft())
-            # After the starts of these turns, so that they train while the loop waits for it.
+            # The turns start first, so their clients train while the loop waits for the evaluation.
             if evaluated is not None:
                 self._events.at(self.clock.now, evaluated)
 

@@ -81,7 +81,9 @@ def norms_of(tensors: Tensors, model: Tensors, sends: str) -> dict[str, float]:
     return _norms_of_block([tensors], model, sends)[0]
 
 
-def measured(updates: Sequence[Tensors], model: Tensors, sends: str) -> list[Measured | None]:
+def measure_together(
+    updates: Sequence[Tensors], model: Tensors, sends: str
+) -> list[Measured | None]:
     """Measure updates that were trained together. Their lengths are the same as by ``norms_of``,
     bit for bit. If an update has a value that is not finite, its result is None.
     """
@@ -212,10 +214,7 @@ class Recent:
     def _median(self, name: str) -> float | None:
         """Returns the median of a column in the last versions; None if there are too few values."""
         known = [version[name] for version in self._versions if name in version]
-        if sum(map(len, known)) < ENOUGH:
-            return None
-        values = np.sort(np.concatenate(known))
-        return float(values[(len(values) - 1) // 2] + values[len(values) // 2]) / 2
+        return float(np.median(np.concatenate(known))) if sum(map(len, known)) >= ENOUGH else None
 
 
 def _columns(folds: Sequence[Fold]) -> dict[str, Sum]:
