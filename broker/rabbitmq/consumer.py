@@ -28,6 +28,9 @@ from fluffle.broker.rabbitmq.robust_channel import Declares, RobustChannel
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.codec import MAX_MESSAGE_BYTES
 
+#: On RabbitMQ 3.x: the time between two checks whether a channel is idle, in seconds.
+_IDLE_S = 30.0
+
 
 @dataclass(frozen=True, slots=True)
 class _Receipt:
@@ -88,6 +91,8 @@ class Consumer(RobustChannel):
         self._subscription, self._left = "", 0.0
         self._inbox: deque[Delivery] = deque()
         self._in_hand: set[_Receipt] = set()
+        #: Only for the I/O thread: how many messages have arrived.
+        self._arrivals = 0
 
     @property
     def receiving(self) -> bool:
@@ -160,6 +165,9 @@ class Consumer(RobustChannel):
         self._assembler = bound(channel, self._largest)
         self._name = self._queue(channel)
         self._resubscribe()
+        is_work_queue = self._on_message is None and "x-stream-offset" not in self._arguments
+        if is_work_queue and self.link.server_version.startswith("3."):
+            self._replace_if_idle(channel)
 
     def lost(self, error: BaseException) -> None:
         """The channel has ended: drop its messages, because the broker delivers them again."""
@@ -168,6 +176,24 @@ class Consumer(RobustChannel):
             self._inbox.clear()
             self._in_hand.clear()
             self.link.changed.notify_all()
+
+    def _replace_if_idle(self, channel: Channel, arrivals: int | None = None) -> None:
+        """Replace the channel if it holds no message, and has received none since the last check.
+
+        If a quorum queue is deleted and made again at once, RabbitMQ 3.x does not cancel the
+        subscription. The broker moves the subscription to the new queue, but never sends its
+        messages. Such a channel looks like an idle one, and keeps the messages until it is closed.
+
+        arrivals: how many messages had arrived at the last check.
+        """
+        if not channel.is_open:
+            return
+        with self.link.changed:
+            busy = self._inbox or self._in_hand or self.receiving
+        if arrivals == self._arrivals and not busy:
+            self.restart()
+        else:
+            self.link.later(_IDLE_S, partial(self._replace_if_idle, channel, self._arrivals))
 
     def _resubscribe(self) -> None:
         """End the subscription, and begin a new one with the present limits."""
@@ -236,6 +262,7 @@ class Consumer(RobustChannel):
                 count = envelopes.delivery_count(properties) if method.redelivered else 0
                 self._inbox.append(Delivery(envelope, count, receipt))
             self.link.changed.notify_all()
+        self._arrivals += 1
         self._left -= 1
         if self._on_message is not None:
             self._settle(receipt, accepted=True)

@@ -19,7 +19,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.admin.inspection import inspect_federation
 from fluffle.broker.admin.permissions import of_aggregator
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.topology import UPDATES, Topology
+from fluffle.broker.topology import UPDATES, Queue, Topology
 from tests.aggregator.test_service import Clients, experiment
 from tests.broker.conftest import PATIENCE_S, STARTED, Ports, RabbitMQHarness
 
@@ -41,6 +41,7 @@ def _looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
         *("updates_in_parts._BIND_AGAIN_S", "worker._BIND_AGAIN_S"),
     ):
         monkeypatch.setattr(f"fluffle.broker.rabbitmq.{name}", 0.5)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.consumer._IDLE_S", 2.0)
 
 
 class Vandal:
@@ -65,6 +66,20 @@ class Vandal:
                 channel.queue_unbind(name, queue.exchange, queue.key)
             else:
                 channel.queue_delete(name)
+
+    def replace(self, queue: Queue) -> None:
+        """Delete a queue and make it again, before its consumers' channels learn of it."""
+        found = f"element(2, rabbit_amqqueue:lookup({self._resource('queue', queue.name)}))"
+        channels = f"[element(1, C) || C <- rabbit_amqqueue:consumers({found})]"
+        self._rabbit.node.ctl(
+            "eval", f"Cs = {channels}, persistent_term:put(held, Cs), [sys:suspend(C) || C <- Cs]."
+        )
+        with closing(self._rabbit.connect()) as connection:
+            channel = connection.channel()
+            channel.queue_delete(queue.name)
+            channel.queue_declare(queue.name, durable=True, arguments=dict(queue.arguments))
+            channel.queue_bind(queue.name, queue.exchange, queue.key)
+        self._rabbit.node.ctl("eval", "[sys:resume(C) || C <- persistent_term:get(held)].")
 
     def _mailbox(self) -> str:
         lines = self._rabbit.node.ctl("list_queues", "--no-table-headers", "name").splitlines()
@@ -137,6 +152,31 @@ def test_what_is_deleted_is_made_again(
         assert got is not None
         leader.reject(got, "late")
     assert len(rabbit.rejected()) == 2
+
+
+def test_messages_arrive_from_a_queue_that_was_deleted_and_made_again_at_once(
+    rabbit: RabbitMQHarness, ports: Ports, update: Callable[..., Envelope]
+) -> None:
+    # Given a leader and a worker that exchange messages
+    leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
+    leader.consume(10)
+
+    def exchange(name: str) -> None:
+        leader.assign([Envelope(name.encode())], 60)
+        worker.submit(update(name))
+        turn, answer = worker.receive_assignment(PATIENCE_S), leader.receive(PATIENCE_S)
+        assert turn is not None
+        assert answer is not None
+        assert turn.envelope.body == answer.envelope.body == name.encode()
+        worker.ack(turn)
+        leader.ack([answer])
+
+    exchange("before")
+    # When both work queues are replaced, which RabbitMQ 3.x does not report to their consumers
+    for queue in (rabbit.topology.assignments, rabbit.topology.updates):
+        Vandal(rabbit).replace(queue)
+    # Then the next messages arrive
+    exchange("after")
 
 
 def test_a_broker_that_has_lost_everything_is_set_up_again(
