@@ -27,6 +27,8 @@ class RunContext:
     _: KW_ONLY
     #: The folder of the files that the experiment names.
     code: Path = field(default_factory=usual_code)
+    #: The place of the task's data, if the user has named one. The run folder records it.
+    data: Path | None = None
     #: The weights of version 0. Default: a worker or the evaluator builds these weights.
     initial: Tensors | None = None
     #: "real" or "virtual". A virtual run never resumes, so its ledger need not survive a loss of

@@ -249,7 +249,7 @@ class AggregatorService:
             return
         self._leader = self._lead_run(newest)
         try:
-            write_record(self.folder, experiment)
+            write_record(self.folder, experiment, self._run.data)
         except OSError as error:
             raise cannot_write(self.folder, error) from error
         self._leader.start(self._run.initial)

@@ -19,6 +19,7 @@ import numpy as np
 
 from fluffle.aggregator.ledger.history import history
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.record import data_of
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.history import as_csv
@@ -211,7 +212,7 @@ def _write_model(
     from fluffle.worker.tasks.arrays import ArrayTask
     from fluffle.worker.tasks.registry import load_task, trying
 
-    plan = Plan.of(weights.experiment, "delta", code=code)
+    plan = Plan.of(weights.experiment, "delta", code=code, data=data_of(weights.folder))
     if isinstance(task := load_task(plan), ArrayTask):
         task.model()  # raises the error that there is no Keras model
     from fluffle.worker.training.confusion import confusion

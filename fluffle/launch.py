@@ -7,9 +7,7 @@ trains.
 from __future__ import annotations
 
 import logging
-import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 from fluffle.heatmap import describe
 from fluffle.logs import as_python_warnings
 from fluffle.placement import Placement
-from fluffle.plugins.registry import restored
 from fluffle.schemas import Tensors, transforms
 
 if TYPE_CHECKING:
@@ -49,7 +46,7 @@ def launch(
     from fluffle.initial import check_began_with, fitted, initial_weights
     from fluffle.run_folders import check_folder
     from fluffle.running import run_here
-    from fluffle.worker.tasks.registry import prepare, use
+    from fluffle.worker.tasks.registry import given_data, prepare, use
     from fluffle.worker.training.algorithms.registry import check as check_algorithm
     from fluffle.worker.training.runtime import configure, release_memory
     from fluffle.worker.training.trial import check
@@ -75,28 +72,10 @@ def launch(
         experiment = keeping_state(experiment, folder)
     with as_python_warnings():
         check(experiment, code)
-    run = replace(run, experiment=experiment, code=code)
+    run = replace(run, experiment=experiment, code=code, data=given_data())
     if initial is not None:
         if not isinstance(initial, Mapping):
             initial = initial_weights(initial, experiment, code)
         run = replace(run, initial=fitted(initial, experiment, code))
         check_began_with(run)
     return run_here(run, display, placement, trackers, shared)
-
-
-@contextmanager
-def data_at(place: Path | None) -> Iterator[None]:
-    """Inside this context, a task from a file reads its data from ``place``, also in worker
-    processes. The task reads the data again, because they may have changed.
-
-    place: a file or folder. None: the path in the environment variable FLUFFLE_TASK_DATA, or else
-    the folder of the task's file. Raises: UserError if the place does not exist.
-    """
-    from fluffle.worker.tasks.registry import DATA, forget_loaded, use
-
-    forget_loaded()
-    with restored(DATA):
-        if place is not None:
-            os.environ[DATA] = str(place.resolve())
-        use()
-        yield

@@ -46,6 +46,7 @@ class Plan(Table):
     secure: SecurePlan | None = None
 
     _code: Path | None = PrivateAttr(None)
+    _data: Path | None = PrivateAttr(None)
 
     @property
     def code(self) -> Path | None:
@@ -55,6 +56,11 @@ class Plan(Table):
         names the folder.
         """
         return self._code
+
+    @property
+    def data(self) -> Path | None:
+        """The place of the task's data on this machine, if it is known. The path is never sent."""
+        return self._data
 
     @property
     def keeps_state(self) -> bool:
@@ -78,12 +84,13 @@ class Plan(Table):
         asks: Asks | None = None,
         helper_key: str | None = None,
         code: Path | None = None,
+        data: Path | None = None,
     ) -> Plan:
         """Returns the plan of an experiment; ``sends``: whether the strategy needs deltas or
         weights.
 
         helper_key: the public key of the run's own helper, if it has one.
-        code: the folder of the experiment's files.
+        code: the folder of the experiment's files. data: the place of the task's data.
         """
         plan = cls(
             seed=experiment.experiment.seed,
@@ -102,7 +109,7 @@ class Plan(Table):
             stops_beyond=experiment.stops_beyond,
             secure=secure_plan(experiment, helper_key),
         )
-        plan._code = code
+        plan._code, plan._data = code, data
         return plan
 
     def admits(self, client: str) -> bool:

@@ -2,8 +2,8 @@
 environment.
 
 ``experiment.toml`` has every setting, defaults included. ``environment.json`` has the versions
-of packages on the machine that led the run, with a new entry after each change. The ledger records
-the machine's ``arithmetic``.
+of packages on the machine that led the run, and the place of the data, with a new entry after each
+change. The ledger records the machine's ``arithmetic``.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ _PACKAGES = (
 )
 
 
-def write_record(folder: Path, experiment: Experiment) -> None:
+def write_record(folder: Path, experiment: Experiment, data: Path | None = None) -> None:
     """Write two files into a run folder: the experiment, and the versions of the installed
-    software. Raises: OSError.
+    software. data: the value of ``--data``. Raises: OSError.
     """
     document = experiment.model_dump(mode="json", exclude_none=True)
     devices = document.get("devices") or {}
@@ -58,7 +58,7 @@ def write_record(folder: Path, experiment: Experiment) -> None:
     )
     replace_file(folder / EXPERIMENT, head + to_toml(document))
     known = read_environments(folder)
-    now = _environment()
+    now = _environment() | ({"data": str(data)} if data else {})
     if not known or {k: v for k, v in known[-1].items() if k != "since"} != now:
         since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         lines = json.dumps([*known, {"since": since, **now}], indent=1)
@@ -74,6 +74,12 @@ def read_environments(folder: Path) -> list[dict[str, Any]]:
     except (OSError, ValueError):
         return []
     return found if isinstance(found, list) and all(isinstance(e, dict) for e in found) else []
+
+
+def data_of(folder: Path) -> Path | None:
+    """Returns the ``--data`` with which the run was last started; None if there was none."""
+    place = (read_environments(folder) or [{}])[-1].get("data")
+    return Path(place) if isinstance(place, str) else None
 
 
 def arithmetic() -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fluffle.aggregator import verify as checks
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.record import data_of
 from fluffle.aggregator.ledger.summary import kept_summary, summarise
 from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.api.tables import frame, update_rows
@@ -48,13 +49,13 @@ class Run:
     >>> run.accuracy, run.history["validation_accuracy"].max()              # doctest: +SKIP
     """
 
-    def __init__(self, folder: str | Path, *, code: str | Path | None = None) -> None:
-        """folder: the run folder. code: the folder of the task's file, which ``model`` needs.
-
-        Raises: UserError if the folder does not contain a run.
-        """
+    def __init__(
+        self, folder: str | Path, *, code: str | Path | None = None, data: str | Path | None = None
+    ) -> None:
+        """The arguments are those of ``fl.load``. Raises: UserError if the folder has no run."""
         self.folder = Path(folder)
         self.code = None if code is None else Path(code)
+        self._data = None if data is None else Path(data).resolve()
         with opened(self.folder) as ledger:
             self._meta = ledger.meta
         if "experiment" not in self._meta:
@@ -145,7 +146,8 @@ class Run:
         from fluffle.worker.training.runtime import configure
 
         configure(os.cpu_count() or 1)
-        plan = Plan.of(self.experiment, "delta", code=self.code or usual_code())
+        code, data = self.code or usual_code(), self._data or data_of(self.folder)
+        plan = Plan.of(self.experiment, "delta", code=code, data=data)
         tensors, task = self.weights(version), load_task(plan)
         if isinstance(task, ArrayTask):
             return {name.partition("/")[2]: array for name, array in tensors.items()}

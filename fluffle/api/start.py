@@ -14,18 +14,20 @@ from fluffle.api.plans import is_sweep
 from fluffle.api.runs import Run
 from fluffle.api.sources import Source, resolve
 from fluffle.api.tables import warn_of_missing
-from fluffle.launch import data_at, launch
+from fluffle.launch import launch
 from fluffle.placement import Placement
 from fluffle.plugins.user_code import forget_changed
 from fluffle.run_folders import run_folder
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.errors import OneLine
 from fluffle.worker.tasks.origins import forget_logged
+from fluffle.worker.tasks.registry import data_at
 
 if TYPE_CHECKING:
     from fluffle.tracking import Tracker
 
-#: Allows one run at a time, because runs share the process's log, compiled trainers and ``data``.
+#: Allows one run at a time. Keras and users' tasks draw from random generators that the whole
+#: process shares, so a second run could change the results of the first one.
 _ONE = threading.Lock()
 
 
@@ -128,14 +130,17 @@ def _alone() -> Iterator[None]:
         _ONE.release()
 
 
-def load(folder: str | Path, *, code: str | Path | None = None) -> Run:
+def load(
+    folder: str | Path, *, code: str | Path | None = None, data: str | Path | None = None
+) -> Run:
     """Open the run in this folder.
 
     code: the folder of the task's file, which is needed to build the run's model.
+    data: the place of the task's data, if they were moved after the run.
     Raises: UserError.
     """
     if is_sweep(Path(folder)):
         raise UserError(
             f"{folder} contains a sweep. fl.Sweep({str(folder)!r}) opens all of its runs."
         )
-    return Run(folder, code=code or os.environ.get("FLUFFLE_TASK"))
+    return Run(folder, code=code or os.environ.get("FLUFFLE_TASK"), data=data)

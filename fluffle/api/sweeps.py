@@ -21,7 +21,6 @@ from fluffle.api.sources import Source, resolve
 from fluffle.api.standings import DONE, has_ended, reason_of, status_of
 from fluffle.api.sweeping import try_again, work, work_in_processes
 from fluffle.api.tables import frame, warn_of_missing
-from fluffle.launch import data_at
 from fluffle.placement import CLOCKS
 from fluffle.plugins.user_code import forget_changed
 from fluffle.run_folders import new_folder
@@ -29,6 +28,7 @@ from fluffle.schemas import UserError
 from fluffle.schemas.durations import seconds_of
 from fluffle.schemas.errors import OneLine
 from fluffle.schemas.experiment import log as experiment_log
+from fluffle.worker.tasks.registry import data_at
 
 if TYPE_CHECKING:
     import pandas as pd

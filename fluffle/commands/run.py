@@ -50,12 +50,13 @@ def run(
     from fluffle.aggregator.run_context import RunContext
     from fluffle.display import Display, print_summary
     from fluffle.experiment_file import load_experiment
-    from fluffle.launch import data_at, launch
+    from fluffle.launch import launch
     from fluffle.placement import Placement
     from fluffle.plugins.user_code import with_folder
     from fluffle.run_folders import run_folder
     from fluffle.shipped import code_folder, experiment_file
     from fluffle.tracking import trackers
+    from fluffle.worker.tasks.registry import data_at
 
     if of_task := with_folder(file):
         name, code = of_task

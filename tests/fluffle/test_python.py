@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import pytest
 import fluffle as fl
 from fluffle.api.sources import resolve
 from fluffle.api.tables import update_rows
+from fluffle.export import export
 from fluffle.plugins import user_code
 from tests.docs import example, extension, text_of
 from tests.fluffle.toy import TABLES, TASK, write_toy
@@ -288,7 +290,8 @@ def test_ctrl_c_leaves_a_run_that_goes_on(toy: Path) -> None:
 def test_a_run_ends_soon_whose_folder_is_deleted(toy: Path, clock: str) -> None:
     # Given a run that would take long
     def delete() -> None:
-        while not list(Path("a").glob("weights/model-v000003*")):
+        # Any version from 3 on, because the file of one version may exist for only milliseconds
+        while not any(path.name >= "model-v000003" for path in Path("a").glob("weights/model-v*")):
             time.sleep(0.01)
         Path("a").rename("away")  # all of it at once
 
@@ -358,6 +361,49 @@ def test_each_run_has_the_data_that_it_is_given_and_reads_them_once(tmp_path: Pa
     rows(50, here)  # not where the run before it looked
     rows(60, here)  # nor what it read
     rows(70, there, data=there)
+
+
+SCALED = """
+import keras, numpy as np, fluffle as fl
+
+class Scaled(fl.Task):
+    def dataset(self):
+        return fl.Examples(np.load(self.data_dir / "x.npy")[:20], np.arange(20) % 2)
+    def test(self):
+        return fl.Examples(np.load(self.data_dir / "x.npy")[20:], np.arange(10) % 2)
+    def model(self):
+        scale = keras.layers.Rescaling(1 / float(self.dataset().x.max()))
+        return keras.Sequential([keras.Input((1,)), scale, keras.layers.Dense(2, "softmax")])
+"""
+
+
+def test_the_model_of_a_run_is_built_with_the_data_of_this_run(tmp_path: Path) -> None:
+    # Given a model that depends on the data, and other data beside its file
+    (tmp_path / "scaled.py").write_text(SCALED)
+    for name, largest in ((".", 2), ("a", 4), ("b", 8)):
+        (tmp_path / name).mkdir(exist_ok=True)
+        values = np.append(np.linspace(0, largest, 20), np.linspace(0.01, 1.01, 10))
+        np.save(tmp_path / name / "x.npy", values.astype(np.float32)[:, None])
+    task = f"{tmp_path / 'scaled.py'}:Scaled"
+    # When two runs read different data
+    a, b = (
+        fl.run(
+            task=task, data=tmp_path / name, out=tmp_path / f"run-{name}", clients=2, quorum=2,
+            versions=1, validation=0, clock="virtual", progress=False,
+        )
+        for name in "ab"
+    )  # fmt: skip
+    # Then each model has the scale of its own data, also after a load and in an export
+    loaded = fl.load(a.folder, code=tmp_path)
+    assert [run.model.layers[0].scale for run in (a, b, loaded)] == [1 / 4, 1 / 8, 1 / 4]
+    exported = export(a.folder, "keras", "last", tmp_path / "a.keras", code=tmp_path)
+    assert '"scale": 0.25' in zipfile.ZipFile(exported).read("config.json").decode()
+    # And if the data were moved, the user must say where they are
+    moved = (tmp_path / "a").rename(tmp_path / "moved")
+    fl.run(task=task, out=tmp_path / "run", versions=1, clock="virtual", progress=False)
+    with pytest.raises(fl.UserError, match=r"there is no data at .*a. If you have moved"):
+        a.model_of("last")
+    assert fl.load(a.folder, code=tmp_path, data=moved).model.layers[0].scale == 1 / 4
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ import inspect
 import logging
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
@@ -20,7 +21,7 @@ from typing import TypeVar
 import numpy as np
 
 from fluffle.plugins import user_code
-from fluffle.plugins.registry import TASK, guarded, source_of
+from fluffle.plugins.registry import TASK, guarded, restored, source_of
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.schemas.errors import nearest
@@ -83,12 +84,29 @@ def use(task: str | None = None, data: Path | None = None) -> None:
         _told = (task, data)
 
 
-def forget_loaded() -> None:
-    """Forget all loaded tasks and their data. If a process makes several runs, call this function
-    only between them.
+@contextmanager
+def data_at(place: Path | None) -> Iterator[None]:
+    """Inside this context, a task from a file reads its data from ``place``, also in worker
+    processes. The task reads the data again, because they may have changed.
+
+    place: a file or folder. None: as in ``use``. Raises: UserError if the place does not exist.
     """
-    with _LOCK:
+    global _told
+    before = _told
+    with restored(DATA):
+        if place is not None:
+            os.environ[DATA] = str(place.resolve())
+        use()
         _load.cache_clear()
+        try:
+            yield
+        finally:
+            _told = before
+
+
+def given_data() -> Path | None:
+    """Returns the absolute path of this process's ``--data``; None without this option."""
+    return _told[1] and _told[1].resolve()
 
 
 def prepare(name: str, progress: Progress, code: Path | None = None) -> None:
@@ -136,25 +154,41 @@ def _say_which_classes(task: Task, here: Examples) -> None:
 
 def load_task(plan: Plan) -> Task:
     """Returns the plan's task, which all trainers of this process share. Raises: UserError."""
-    return task_of(plan.task, plan.partition, plan.seed, plan.code)
+    return task_of(plan.task, plan.partition, plan.seed, plan.code, plan.data)
 
 
 def task_of(
-    table: TaskTable, partition: PartitionTable, seed: int, code: Path | None = None
+    table: TaskTable,
+    partition: PartitionTable,
+    seed: int,
+    code: Path | None = None,
+    data: Path | None = None,
 ) -> Task:
     """Returns the task that these tables of an experiment describe. All trainers of this process
     share one object.
 
-    code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``. Raises: UserError.
+    code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
+    data: where the data are, unless this process has ``--data``. Raises: UserError.
     """
     with _LOCK:
-        return _load(_task_class(table.name, code), table, partition, seed, code)
+        kind = _task_class(table.name, code)
+        return _load(kind, table, partition, seed, code, _told[1] or data)
 
 
 @lru_cache(maxsize=2)
 def _load(
-    kind: type[Task], table: TaskTable, partition: PartitionTable, seed: int, code: Path | None
+    kind: type[Task],
+    table: TaskTable,
+    partition: PartitionTable,
+    seed: int,
+    code: Path | None,
+    data: Path | None,
 ) -> Task:
+    if data is not None and not data.exists() and kind not in TASKS.values():
+        raise UserError(
+            f"there is no data at {data}. If you have moved the run's data, name the new place "
+            "with --data, or with data= in fl.load"
+        )
     if table.parameters and kind in TASKS.values():
         raise UserError(
             f"[task.parameters] needs a task of your own, but {table.name} comes with Fluffle"
@@ -169,7 +203,7 @@ def _load(
         tell_of([])
     task.validation_share = table.validation or 0.0
     file = user_code.file_of(kind)
-    task.data_dir = _told[1] or (file.parent if file.exists() else Path.cwd())
+    task.data_dir = data or (file.parent if file.exists() else Path.cwd())
     task.code_dir = code
     return task
 

@@ -26,7 +26,7 @@ import numpy as np
 from fluffle import Task, keras_task
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
-from fluffle.worker.tasks.registry import forget_loaded
+from fluffle.worker.tasks.registry import _load
 from fluffle.worker.training import trained as trainings
 from fluffle.worker.training.per_plan import make_trainer
 from fluffle.worker.training.runtime import configure
@@ -77,7 +77,7 @@ def trained(seed: int, engine: str) -> Turn:
         user_code.give(_task(seed + 1, engine)[1])
         make_trainer(plan)
         user_code.give(task)
-    forget_loaded()  # as each run of a notebook does
+    _load.cache_clear()  # as each run of a notebook does
     trainer: Any = make_trainer(plan)
     random = np.random.default_rng(seed)
     initial = trainer.initial()
