@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Literal
 
-from fluffle.aggregator.coordinator.admission import OF_THEIR_TIME, REASONS, check_initial
+from fluffle.aggregator.coordinator.admission import check_initial
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import (
     Assign,
@@ -38,18 +38,17 @@ from fluffle.aggregator.coordinator.effects import (
     SaveBuffer,
     Unmask,
 )
+from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.disk_space import room_for_updates
 from fluffle.aggregator.glimpses import Glimpses
-from fluffle.aggregator.intake import Unusable, message_of
+from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observer import Observer, overriding
-from fluffle.aggregator.prefetch import Prefetch
 from fluffle.aggregator.presence import Presence
 from fluffle.aggregator.progress import Progress
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.turn_traces import TurnTraces
-from fluffle.aggregator.unacked import Unacked
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.schemas import (
     ClientUpdate,
@@ -99,11 +98,11 @@ class Leader:
         self._ledger = ledger
         self._port = port
         self._clock = run.now
-        self._unacked = Unacked()
-        self._traces = TurnTraces(run.tracing, coordinator.turns.open.__contains__)
+        is_open = coordinator.turns.open.__contains__
+        self._traces = TurnTraces(run.tracing, is_open) if run.tracing.on else None
         self._observers: tuple[Observer, ...] = (
             Progress(coordinator, run.now),
-            self._traces,
+            *([self._traces] if self._traces else []),
             Glimpses(coordinator, self.presence, port, run),
             *observers,
         )
@@ -111,7 +110,7 @@ class Leader:
         self._afters = overriding(self._observers, "after")
         self._timers = overriding(self._observers, "timed")
         self._said_what_decides = False
-        self._prefetch = Prefetch(port, resumes=ledger.durable)
+        self._intake = Intake(port, self._experiment, resumes=ledger.durable)
         #: How many updates may wait for the ledger.
         self._hold_at_most = 0
         #: The open request to the helper, and the time when the leader repeats this request.
@@ -134,7 +133,7 @@ class Leader:
         # These effects publish an existing model. The model's size limits the size of later
         # updates.
         self._execute(self.coordinator.start(self._clock(), initial), None)
-        self._hold_at_most = self._prefetch.begin()
+        self._hold_at_most = self._intake.begin()
         self._execute(self.coordinator.hold_at_most(self._hold_at_most), None)
 
     def pump(self, timeout_s: float) -> bool:
@@ -222,21 +221,20 @@ class Leader:
             return
         # ``after`` may lower the limit of unacked messages. With a lower limit, the port delivers
         # the next message only after some messages were acked.
-        most = self._prefetch.after(delivery)
+        most = self._intake.after(delivery)
         if most != self._hold_at_most:
             self._hold_at_most = most
             self._execute(self.coordinator.hold_at_most(most), None)
         self._fetched_bytes = 0
         try:
-            message = message_of(envelope, self._experiment, self._prefetch.largest)
+            message = self._intake.message_of(envelope)
         except Unusable as error:
             if error.reason == "incomplete" and self._ledger.seen(envelope.message_id):
                 # The ledger already has this update. The aggregator acked the update's parts, but
                 # stopped before it acked the notice.
                 self._execute([Duplicate(envelope.message_id)], delivery)
                 return
-            why = self._prefetch.why if error.reason == "too_large" else error.detail
-            self._reject(delivery, error.reason, why)
+            self._reject(delivery, error.reason, error.detail)
             return
         site = _sender(delivery) or getattr(message, "client", "")
         if site in self._experiment.residents:
@@ -263,7 +261,8 @@ class Leader:
         since_ns, started = time.time_ns(), time.perf_counter()
         effects = self.coordinator.on_update(message, seen_in, self._clock())
         self._timed("fold", started)
-        self._traces.folded(message, envelope.headers, since_ns, effects)
+        if self._traces is not None:
+            self._traces.folded(message, envelope.headers, since_ns, effects)
         self._execute(effects, delivery)
 
     def _on_event(self, envelope: Envelope) -> None:
@@ -282,7 +281,7 @@ class Leader:
             return None  # if the update were recorded, its turn would be closed
         if not open_turn:
             self._answered = max(self._answered, message.turn)
-        if message.update_id in self._unacked:
+        if message.update_id in self._intake.unacked:
             return "buffer"
         return "ledger" if self._ledger.seen(message.update_id) else None
 
@@ -329,12 +328,12 @@ class Leader:
                     self._ahead = self._envelope(effect.model)
                     self._port.send_ahead(self._ahead)
                 started = time.perf_counter()
-                ledger.make_version(effect, self._unacked.sizes(), elapsed_s, keep)
+                ledger.make_version(effect, self._intake.unacked, elapsed_s, keep)
                 self._timed("commit", started)
-                self._settle()
+                self._intake.ack()
             case SaveBuffer():
-                ledger.save_buffer(effect, self._unacked.sizes(), elapsed_s)
-                self._settle()
+                ledger.save_buffer(effect, self._intake.unacked, elapsed_s)
+                self._intake.ack()
             case Unmask(request):
                 ledger.check_lead()
                 self._ask(request)
@@ -346,11 +345,14 @@ class Leader:
                 self._publish(model)
                 self._timed("publish", started)
             case Assign(assignments, expires_s):
-                with self._traces.issuing(assignments) as envelopes:
-                    self._port.assign(envelopes, expires_s)
+                if self._traces is None:
+                    self._port.assign([Envelope.of(one) for one in assignments], expires_s)
+                else:
+                    with self._traces.issuing(assignments) as envelopes:
+                        self._port.assign(envelopes, expires_s)
             case Finish(status, detail, unused):
-                ledger.finish(status, detail, unused, self._unacked.sizes(), elapsed_s)
-                self._settle()
+                ledger.finish(status, detail, unused, self._intake.unacked, elapsed_s)
+                self._intake.ack()
                 self.outcome = status
 
     def _timed(self, stage: str, started: float) -> None:
@@ -359,12 +361,9 @@ class Leader:
             timed(stage, time.perf_counter() - started)
 
     def _hold(self, update_id: str, delivery: Delivery) -> None:
-        if self._ledger.keeps_updates and update_id not in self._unacked:
+        if self._ledger.keeps_updates and update_id not in self._intake.unacked:
             self._ledger.keep_update(update_id, delivery.envelope.body)
-        self._unacked.take(update_id, delivery)
-
-    def _settle(self) -> None:
-        self._port.ack(self._unacked.release())
+        self._intake.hold(update_id, delivery)
 
     def _reject(self, delivery: Delivery, reason: str, detail: str = "") -> None:
         envelope = delivery.envelope
@@ -407,9 +406,9 @@ class Leader:
         if model.asks_for_weights:
             _log.info("waiting for an evaluator to make the weights of version 0")
         else:
-            self._prefetch.fit(envelope)
+            self._intake.fit(envelope)
             hold_s = self._experiment.aggregation.hold_s
-            self.coordinator.hold_for(self._prefetch.patience(hold_s))
+            self.coordinator.hold_for(self._intake.patience(hold_s))
         if model.final and self._experiment.evaluation.every_updates:
             _log.info(f"version {model.version} is the last version; waiting for its evaluation")
         self._port.publish_model(envelope)

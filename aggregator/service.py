@@ -25,7 +25,6 @@ from fluffle.aggregator.selections.registry import make_selection
 from fluffle.aggregator.strategies.base import asks_of
 from fluffle.aggregator.strategies.custom import keep_code, own_code
 from fluffle.aggregator.strategies.registry import make_strategy, protected
-from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.messages import order
@@ -305,7 +304,6 @@ class AggregatorService:
                 run,
                 checkpoint,
                 selector=selector,
-                trigger=make_trigger(experiment, self._run.code),
                 helper_key=self._helper_key,
                 code=self._run.code.absolute(),
             ),

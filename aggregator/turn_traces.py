@@ -67,9 +67,6 @@ class TurnTraces(Observer):
         """Start a trace for each of these turns. Yields their messages with headers, so that
         workers continue the trace. Publish the messages inside this context.
         """
-        if not self._tracing.on:
-            yield [Envelope.of(assignment) for assignment in assignments]
-            return
         envelopes, publishing = [], []
         for one in assignments:
             self._end(one.assignment_id, disposition="asked again")
@@ -97,7 +94,7 @@ class TurnTraces(Observer):
         effects: Sequence[Effect],
     ) -> None:
         """Trace the coordinator's work on a message. It began at ``since_ns`` and ends now."""
-        if not self._tracing.on or isinstance(message, Evaluation):
+        if isinstance(message, Evaluation):
             return
         turn = self._turns.get(message.update_id)
         if turn is None:
@@ -112,8 +109,6 @@ class TurnTraces(Observer):
 
     def after(self, effect: Effect) -> None:
         """Record in the traces that this decision has been carried out."""
-        if not self._tracing.on:
-            return
         match effect:
             case Hold(update_id):
                 turn = self._turns.get(update_id)

@@ -79,6 +79,9 @@ OWN.update(
         "fluffle.selections": "fluffle.aggregator.selections.registry:SELECTIONS",
         "fluffle.triggers": "fluffle.aggregator.triggers.registry:TRIGGERS",
         "fluffle.mechanisms": "fluffle.aggregator.mechanisms.registry:MECHANISMS",
+        "fluffle.partitions": "fluffle.schemas.data:PARTITIONS",
+        "fluffle.algorithms": "fluffle.schemas.algorithms:ALGORITHMS",
+        "fluffle.update_steps": "fluffle.schemas.steps:STEPS",
         "fluffle.tasks": "fluffle.worker.tasks.registry:TASKS",
         "fluffle.datasets": "fluffle.worker.datasets:RECIPES",
     }

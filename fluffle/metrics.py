@@ -21,7 +21,7 @@ import prometheus_client as prometheus
 from prometheus_client import CollectorRegistry, core
 from prometheus_client.registry import Collector
 
-from fluffle.aggregator.coordinator.admission import REASONS
+from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.aggregator.ledger.sites import Site
 from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.aggregator.observer import Observer

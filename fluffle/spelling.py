@@ -9,18 +9,16 @@ from typing import Any
 
 from fluffle.plugins import registry
 from fluffle.plugins.user_code import is_custom
-from fluffle.schemas.algorithms import ALGORITHMS
-from fluffle.schemas.data import PARTITIONS
 from fluffle.schemas.errors import printable
 
-#: Keys with the name of a plug-in: table, key, registry, and other names that the key accepts.
-_NAMED: tuple[tuple[str, str, registry.Registry, Iterable[str]], ...] = (
-    ("task", "name", registry.TASK, ()),
-    ("aggregation", "strategy", registry.STRATEGY, ()),
-    ("aggregation", "trigger", registry.TRIGGER, ()),
-    ("partition", "kind", registry.PARTITION, PARTITIONS),
-    ("participation", "selection", registry.SELECTION, ()),
-    ("training", "algorithm", registry.ALGORITHM, ALGORITHMS),
+#: Keys with the name of a plug-in: table, key and registry.
+_NAMED = (
+    ("task", "name", registry.TASK),
+    ("aggregation", "strategy", registry.STRATEGY),
+    ("aggregation", "trigger", registry.TRIGGER),
+    ("partition", "kind", registry.PARTITION),
+    ("participation", "selection", registry.SELECTION),
+    ("training", "algorithm", registry.ALGORITHM),
 )
 #: What is wrong in a line that is not TOML, and what to write instead.
 _MISTAKES = (
@@ -37,13 +35,13 @@ _MISTAKES = (
 
 def spell_names(document: Mapping[str, Any]) -> None:
     """Change names such as ``FedAvg`` to ``fedavg``: capital letters, _ and - do not matter."""
-    for table, key, plugins, more in _NAMED:
+    for table, key, plugins in _NAMED:
         keys = document.get(table)
         if not isinstance(keys, dict):
             continue
         name = keys.get(key)
         if isinstance(name, str) and re.search("[A-Z_ ]", name) and not is_custom(name):
-            known = [*more, *plugins.names()]
+            known = plugins.names()
             keys[key] = name if name in known else same_name(name, known) or name
 
 

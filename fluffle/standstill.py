@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from fluffle.aggregator.coordinator.admission import REASONS
+from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.schemas.glimpse import Glimpse
 
 #: A turn should reach a worker within this time, in seconds. An aggregator reports every second.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -68,7 +68,9 @@ class Registry:
 
     @property
     def own(self) -> Mapping[str, Any]:
-        """The plug-ins of this kind that come with Fluffle, by name."""
+        """The plug-ins of this kind that come with Fluffle, by name. If a plug-in has its own keys
+        in the experiment, the value is the table with these keys.
+        """
         if self.group not in OWN:
             return {}
         module, _, name = OWN[self.group].partition(":")
@@ -83,13 +85,11 @@ class Registry:
         """Returns the names of Fluffle's own plug-ins and of those in installed packages."""
         return [*self.own, *self.installed()]
 
-    def check_name(self, key: str, name: str, own: Iterable[str] = ()) -> None:
+    def check_name(self, key: str, name: str) -> None:
         """Raises: ValueError if no plug-in has this name. The error's text suggests the most
         similar name that exists.
-
-        own: further valid names, for plug-ins of Fluffle that are not in the registry.
         """
-        if is_custom(name) or name in (known := [*own, *self.names()]):
+        if is_custom(name) or name in (known := self.names()):
             return
         close = nearest(name, known)
         raise ValueError(

@@ -139,4 +139,4 @@ def refuse_unknown(name: str | None) -> None:
             f"{name!r} instead"
         )
     if name is not None:
-        ALGORITHM.check_name("training.algorithm", name, ALGORITHMS)
+        ALGORITHM.check_name("training.algorithm", name)

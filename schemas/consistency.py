@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING
 from fluffle.plugins.registry import PARTITION, UPDATE_STEP
 from fluffle.schemas.aggregation import strategies
 from fluffle.schemas.algorithms import check_algorithm, check_fedrep, refuse_unknown
-from fluffle.schemas.data import PARTITIONS
 from fluffle.schemas.decisions import check_decisions, check_names
 from fluffle.schemas.devices import DevicesTable
 from fluffle.schemas.privacy import check_privacy
 from fluffle.schemas.secure import check_secure
-from fluffle.schemas.steps import KINDS, remembers
+from fluffle.schemas.steps import remembers
 from fluffle.schemas.table import NoEffect, Table, check_idle_keys
 
 if TYPE_CHECKING:
@@ -77,10 +76,10 @@ def _whole_numbers(where: str, value: object) -> Iterator[tuple[str, int]]:
 def _check_names(experiment: Experiment) -> None:
     for name, table in experiment.tables():
         check_idle_keys(name, table)
-    PARTITION.check_name("partition.kind", experiment.partition.kind, PARTITIONS)
+    PARTITION.check_name("partition.kind", experiment.partition.kind)
     check_names(experiment)
     for step in experiment.update or ():
-        UPDATE_STEP.check_name("update.kind", step.kind, KINDS)
+        UPDATE_STEP.check_name("update.kind", step.kind)
 
 
 def _check_residents(experiment: Experiment) -> None:

@@ -62,12 +62,6 @@ class TaskTable(PlanTable):
     parameters: KeywordArguments | None = None
 
 
-#: Partitions that come with Fluffle.
-PARTITIONS = (
-    *("contiguous", "iid", "shards", "dirichlet", "dirichlet-by-class"),
-    *("labels", "quantity", "power-law", "similarity", "natural"),
-)
-
 _DIRICHLET = ("dirichlet", "dirichlet-by-class", "quantity")
 
 #: Partitions that are drawn again until every client has enough examples.
@@ -123,3 +117,13 @@ class PartitionTable(PlanTable):
         if self.parameters is not None and self.kind in PARTITIONS:
             raise NoEffect("partition.parameters", f"with partition.kind = {self.kind!r}")
         return self
+
+
+#: Partitions that come with Fluffle. One table has the keys of all of them.
+PARTITIONS = dict.fromkeys(
+    (
+        *("contiguous", "iid", "shards", "dirichlet", "dirichlet-by-class"),
+        *("labels", "quantity", "power-law", "similarity", "natural"),
+    ),
+    PartitionTable,
+)

@@ -24,12 +24,19 @@ __all__ = [
 ]
 
 #: The steps that come with Fluffle.
-KINDS = ("clip", "noise", "top_k", "random_k", "cast", "quantise")
+STEPS = {
+    "clip": Clip,
+    "noise": Noise,
+    "top_k": Sparsify,
+    "random_k": Sparsify,
+    "cast": Cast,
+    "quantise": Quantise,
+}
 
 
 def _tag(step: Any) -> str:
     kind = step.get("kind") if isinstance(step, dict) else getattr(step, "kind", None)
-    return kind if kind in KINDS else "custom"
+    return kind if isinstance(kind, str) and kind in STEPS else "custom"
 
 
 UpdateStep = Annotated[

@@ -38,8 +38,8 @@ from fluffle.worker.services.answers import (
     initial_update,
     payload_bytes,
     save_state,
+    upload_bytes,
 )
-from fluffle.worker.services.outgoing import upload_bytes
 from fluffle.worker.services.simulated import SimulatedDevices, end_of
 from fluffle.worker.services.turn import (
     Actions,
@@ -49,8 +49,8 @@ from fluffle.worker.services.turn import (
     Initialise,
     Pause,
     Report,
-    Stopped,
     Submit,
+    TooOld,
     Train,
     Wait,
     is_newer,
@@ -160,7 +160,7 @@ class Clients:
                 turn.begun = None
             version, number = at_work.base.version, turn.assignment.turn
             self._log.note("stopped", client=client, turn=number, version=version)
-            self._go_on(turn, Stopped())
+            self._go_on(turn, TooOld())
 
     def will_stop(self, client: str, version: int) -> bool:
         """Returns True if the client must stop its training: this new version makes the training's

@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 T = TypeVar("T")
 
 
-class Job(Generic[T]):
+class PoolJob(Generic[T]):
     """A function that a thread of the pool must call. Later, the job also has the function's
     result.
     """
@@ -47,11 +47,11 @@ class Pool:
         self._finished = threading.Condition(lock)
         #: Two heaps with the jobs that wait: (due, number, job) and (-length, due, number, job).
         #: Jobs that have begun are removed when they come first.
-        self._by_due: list[tuple[float, int, Job[Any]]] = []
-        self._by_length: list[tuple[float, float, int, Job[Any]]] = []
+        self._by_due: list[tuple[float, int, PoolJob[Any]]] = []
+        self._by_length: list[tuple[float, float, int, PoolJob[Any]]] = []
         #: The total length of the jobs that wait.
         self._length = 0.0
-        self._wanted: Job[Any] | None = None
+        self._wanted: PoolJob[Any] | None = None
         self._uncollected = 0
         self._number = 0
         self._closed = False
@@ -63,7 +63,7 @@ class Pool:
         for thread in self._threads:
             thread.start()
 
-    def submit(self, due: float, work: Callable[[Any], T], length: float = 0.0) -> Job[T]:
+    def submit(self, due: float, work: Callable[[Any], T], length: float = 0.0) -> PoolJob[T]:
         """Let one of the threads call ``work(trainer)``.
 
         due: the virtual time at which the result is needed. The job with the earliest time runs
@@ -74,7 +74,7 @@ class Pool:
         """
         with self._startable:
             self._number += 1
-            job = Job(work, length)
+            job = PoolJob(work, length)
             heapq.heappush(self._by_due, (due, self._number, job))
             if length:
                 heapq.heappush(self._by_length, (-length, due, self._number, job))
@@ -82,7 +82,7 @@ class Pool:
             self._startable.notify()
         return job
 
-    def wait(self, job: Job[T]) -> T:
+    def wait(self, job: PoolJob[T]) -> T:
         """Wait for the job's result. Raises: the error that the job's function raised."""
         with self._startable:
             if not job.done:
@@ -97,7 +97,7 @@ class Pool:
         result, job.result = job.result, None
         return result  # type: ignore[return-value]  # a job without an error has a result
 
-    def abandon(self, job: Job[Any]) -> None:
+    def abandon(self, job: PoolJob[Any]) -> None:
         """Drop this job and its result."""
         with self._startable:
             job.abandoned = True
@@ -138,7 +138,7 @@ class Pool:
                 job.done = True
                 self._finished.notify_all()
 
-    def _next(self) -> Job[Any] | None:
+    def _next(self) -> PoolJob[Any] | None:
         with self._startable:
             self._startable.wait_for(lambda: self._closed or self._first() is not None)
             job = None if self._closed else self._first()
@@ -146,7 +146,7 @@ class Pool:
                 self._begin(job)
             return job
 
-    def _begin(self, job: Job[Any]) -> None:
+    def _begin(self, job: PoolJob[Any]) -> None:
         job.begun = True
         self._length -= job.length
 
@@ -155,7 +155,7 @@ class Pool:
         if self._first() is not None:
             self._startable.notify()
 
-    def _first(self) -> Job[Any] | None:
+    def _first(self) -> PoolJob[Any] | None:
         """Returns the job that may start now. Returns None if no job may start."""
         while self._by_due and self._by_due[0][-1].begun:
             heapq.heappop(self._by_due)

@@ -65,7 +65,7 @@ _RUN = (
 _NEW = "new"
 
 
-class Key(NamedTuple):
+class TrainingKey(NamedTuple):
     """Identifies one training: the client, the turn and the base version."""
 
     client: str
@@ -78,7 +78,7 @@ class Recorded:
     """Updates that this run stored before it was stopped. Their trainings need not be repeated."""
 
     def __init__(self, folder: Path) -> None:
-        self._known: dict[Key, tuple[Path, Place]] = {}
+        self._known: dict[TrainingKey, tuple[Path, Place]] = {}
         for part in _parts(folder):
             self._known |= {key: (part, place) for key, place in _index(part).items()}
         #: The hash of each base version, computed once for all clients.
@@ -95,7 +95,7 @@ class Recorded:
             return None
         turn, model = step.assignment, step.model
         found = self._known.get(
-            Key(turn.client, turn.turn, model.version, self._base_sha256(model))
+            TrainingKey(turn.client, turn.turn, model.version, self._base_sha256(model))
         )
         body = read_kept(*found) if found else None
         if body is None:
@@ -237,8 +237,8 @@ def _versions(folder: Path) -> list[str]:
         return ledger.hashes()
 
 
-def _index(part: Path) -> dict[Key, Place]:
+def _index(part: Path) -> dict[TrainingKey, Place]:
     with suppress(OSError, ValueError):
         rows = json.loads((part / INDEX).read_text(encoding="utf-8"))
-        return {Key(*row[:4]): Place(*row[4:]) for row in rows}
+        return {TrainingKey(*row[:4]): Place(*row[4:]) for row in rows}
     return {}

@@ -24,13 +24,13 @@ from fluffle.schemas import Experiment, GlobalModel, Plan, UserError
 from fluffle.schemas.devices import DevicesTable
 from fluffle.simulation.clients import Clients
 from fluffle.simulation.events import Clock, EventLog, Events
-from fluffle.simulation.pool import Job, Pool
+from fluffle.simulation.pool import Pool, PoolJob
 from fluffle.simulation.port import DirectPort
 from fluffle.simulation.recorded import EVENTS, Recorded
 from fluffle.simulation.trainings import WORKER, Trainings
 from fluffle.worker.devices.availability import next_start
-from fluffle.worker.services.answers import evaluation_of, measured
 from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.evaluations import evaluation_of, measured
 from fluffle.worker.services.evaluator import Cadence
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task
@@ -221,7 +221,7 @@ class VirtualRun:
         def work(trainers: PerPlan[LocalTrainer]) -> tuple[dict[str, float], int]:
             return measured(model, trainers.of(model.plan), self._states)
 
-        job: Job[tuple[dict[str, float], int]] = pool.submit(self.clock.now, work)
+        job: PoolJob[tuple[dict[str, float], int]] = pool.submit(self.clock.now, work)
         # If the task may read the clients' states, wait now, because the next event may change
         # these states.
         reads = model.plan.keeps_state and isinstance(load_task(model.plan), ArrayTask)

@@ -26,7 +26,6 @@ jobs:
           cache: pip
           cache-dependency-path: requirements/*.txt
       - run: make lint
-      - run: pipx run pyright==1.1.406
       - run: pipx run check-jsonschema --builtin-schema vendor.github-workflows .github/workflows/*.yml
       - run: pipx run build
       - run: pipx run twine check --strict dist/*

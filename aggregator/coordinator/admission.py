@@ -1,23 +1,26 @@
-"""Decides whether the aggregator accepts a message. Each kind of message has a list of checks.
-``update_admission`` has the checks of updates, which also depend on the state of the run.
+"""Decides whether the aggregator accepts a message. ``reasons`` explains each rejection.
 
-A check has a name and a function that returns True if the message must be rejected. The name of the
-first check that returns True is the reason for the rejection.
+``UpdateAdmission`` checks updates, because these checks depend on the state of the run. Each other
+kind of message has a list of checks. A check has a reason, and a function that returns True if the
+message must be rejected. The first such check gives the reason for the rejection.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
-
+from fluffle.aggregator.coordinator.buffer import Buffer
+from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.norms import Recent, finite, norms_of
+from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
     Evaluation,
+    Experiment,
     RunStamp,
     Tensors,
     UserError,
@@ -25,69 +28,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import INITIALISE, FromWorker, assignment_id, resident_update_id
 from fluffle.schemas.steps import UpdateStep
-from fluffle.schemas.tensors import Array, Spec, is_float
-
-#: Every reason to reject a message, with its meaning.
-REASONS: Mapping[str, str] = {
-    "undecodable": "the message is damaged, or is not a message of Fluffle",
-    "incomplete": "some parts of the message never arrived",
-    "too_large": "the message has far more bytes than an update of this model can have",
-    "wrong_type": "this kind of message does not belong in this queue",
-    "unknown_run": "the message belongs to another run",
-    "forged": (
-        "the update's id does not match its client and turn, or the update was not sent by this "
-        "client's user on the broker"
-    ),
-    "no_identity": "the broker does not name the sender, but participation.identity requires this",
-    "not_allowed": "the client is not in participation.residents",
-    "wrong_kind": "the update contains weights instead of deltas, or deltas instead of weights",
-    "no_model": "the weights of version 0 do not form a model that can be trained",
-    "no_examples": "the client trained on no examples",
-    "too_many_examples": (
-        "the update claims more training examples than admission.max_examples, or far more than "
-        "other updates"
-    ),
-    "unknown_version": "the update's base version does not exist",
-    "too_stale": (
-        "the update is staler than aggregation.max_staleness allows; to count such updates, "
-        "increase this key"
-    ),
-    "superseded": (
-        "a later update of this client was already counted, so this update started from an old "
-        "state of the client"
-    ),
-    "repeated": "an update of this site was already counted for this version or a later version",
-    "in_buffer": (
-        "the buffer already has an update of this client, and secure_aggregation allows only one "
-        "update"
-    ),
-    "too_soon": (
-        "participation.selection does not allow another update of this client so soon after the "
-        "last update"
-    ),
-    "late": "the update does not belong to the current cohort, or the run has ended",
-    "wrong_shape": "the update has other names, dtypes or shapes than the model",
-    "evaluated": "this version already has the largest allowed number of evaluators",
-    "too_long": (
-        "compared with recent updates, the norm of this update is larger than "
-        "admission.norm_factor allows"
-    ),
-    "not_finite": "the update contains NaN, infinity or a value beyond ±1e30",
-}
-
-#: Reasons that depend on the time when the message arrived. If the aggregator has rejected a
-#: message for such a reason, the message stays rejected, even after a restart.
-OF_THEIR_TIME = ("late", "too_stale", "superseded", "repeated", "in_buffer", "too_soon")
-
-#: Reasons caused by the training itself, so the next training would fail in the same way.
-OF_THE_TRAINING = ("wrong_kind", "wrong_shape", "no_examples", "too_long", "not_finite")
-#: Advice for users about some of these reasons.
-ADVICE: Mapping[str, str] = dict.fromkeys(
-    ("too_long", "not_finite"), ": try a smaller training.learning_rate"
-)
-
-#: The largest allowed value: the sum of a million such updates is still finite in float32.
-LIMIT = 1e30
+from fluffle.schemas.tensors import Spec, is_float, spec
 
 #: The name of a tensor: its group, then up to eight parts, because a strategy may add parts.
 _MODEL_NAME = re.compile(r"(trainable|non_trainable)(/[A-Za-z0-9_.-]{1,100}){1,8}")
@@ -117,13 +58,11 @@ INITIAL_CHECKS: Sequence[tuple[str, Callable[[ClientUpdate, Rules], bool]]] = (
     ("no_model", lambda u, _: not is_model(u.tensors)),
     ("not_finite", lambda u, _: not finite(u.tensors)),
 )
-#: Reasons in ``INITIAL_CHECKS`` that make it impossible to begin a run with this model.
-OF_THE_MODEL = ("wrong_kind", "no_model", "not_finite")
 
 FAILURE_CHECKS: Sequence[tuple[str, Callable[[ClientFailed, Rules], bool]]] = (
     ("unknown_run", lambda f, rules: f.run.run_id != rules.run.run_id),
-    ("not_allowed", lambda f, rules: is_stranger(f, rules)),
-    ("forged", lambda f, rules: not is_itself(f, rules)),
+    ("not_allowed", lambda f, rules: _is_stranger(f, rules)),
+    ("forged", lambda f, rules: not _is_itself(f, rules)),
 )
 
 EVALUATION_CHECKS: Sequence[tuple[str, Callable[[Evaluation, RunStamp, int], bool]]] = (
@@ -137,6 +76,110 @@ SENDER_CHECKS: Sequence[tuple[str, Callable[[FromWorker, str | None, Collection[
     ("no_identity", lambda _, user, __: user is None),
     ("forged", lambda message, user, residents: _in_anothers_name(message, user, residents)),
 )
+
+
+@dataclass(slots=True)
+class Admitted:
+    """An update that passed the checks. The client's steps, such as compression, are already
+    reversed.
+    """
+
+    update: ClientUpdate
+    #: The length of each group of its tensors, if ``admission.norm_factor`` needs it.
+    norms: dict[str, float]
+
+
+class UpdateAdmission:
+    """Decides whether an update may count. Checks whether the update follows the run's rules, and
+    compares it with recent updates.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        run: RunStamp,
+        sends: str,
+        checkpoint: Checkpoint,
+        code: Path | None = None,
+    ) -> None:
+        self.rules = Rules(
+            run,
+            sends,
+            experiment.task.clients,
+            experiment.residents,
+            experiment.max_staleness,
+            experiment.update or (),
+            code,
+        )
+        #: For each site, the newest base version of its counted updates.
+        self.residents = dict(checkpoint.residents)
+        self.recent = Recent(experiment.admission, checkpoint.recent)
+        self._measures = experiment.admission.norm_factor > 0
+
+    def judge(
+        self, update: ClientUpdate, version: int, running: bool, buffer: Buffer, turns: Turns
+    ) -> Admitted | str:
+        """Returns the update if the next version may use it. Otherwise, returns the reason."""
+        rules, model = self.rules, buffer.model
+        if reason := self._breaks_rules(update, version, buffer.expected):
+            return reason
+        # The tensors' lengths are needed later anyway, and they usually prove that all values are
+        # finite.
+        measures_now = self._measures and not rules.steps
+        norms = norms_of(update.tensors, model, rules.sends) if measures_now else {}
+        if not ((measures_now and self.recent.bounds(norms, model)) or finite(update.tensors)):
+            return "not_finite"
+        if reason := self._comes_at_wrong_time(update, version, running, turns):
+            return reason
+        update, reason = restored(update, rules.steps, buffer.expected, rules.code)
+        if reason is not None:
+            return reason
+        if self._measures:
+            norms = norms or norms_of(update.tensors, model, rules.sends)
+            if self.recent.too_long(norms, update.tensors, model):
+                return "too_long"
+        if not update.client.isdecimal():
+            self.residents[update.client] = update.base_version
+        return Admitted(update, norms)
+
+    def _breaks_rules(self, update: ClientUpdate, version: int, expected: Spec) -> str | None:
+        """Returns the reason for a rejection, if it is known without reading the values."""
+        rules, staleness = self.rules, version - update.base_version
+        if update.run.run_id != rules.run.run_id:
+            return "unknown_run"
+        if _is_stranger(update, rules):
+            return "not_allowed"
+        if not _is_itself(update, rules):
+            return "forged"
+        if update.sends != rules.sends:
+            return "wrong_kind"
+        if update.examples < 1:
+            return "no_examples"
+        if update.examples > self.recent.most_examples():
+            return "too_many_examples"
+        if staleness < 0:
+            return "unknown_version"
+        if rules.max_staleness is not None and staleness > rules.max_staleness:
+            return "too_stale"
+        if spec(update.tensors) != transforms.sent_spec(rules.steps, expected, rules.code):
+            return "wrong_shape"
+        return None
+
+    def _comes_at_wrong_time(
+        self, update: ClientUpdate, version: int, running: bool, turns: Turns
+    ) -> str | None:
+        """Returns the reason for a rejection, if a valid update cannot count now."""
+        if not (running and turns.in_time(update, version)):
+            return "late"
+        if turns.superseded(update):
+            return "superseded"
+        if update.base_version <= self.residents.get(update.client, -1):
+            return "repeated"
+        if turns.has_its_sum(update):
+            return "in_buffer"
+        if turns.too_soon(update, version):
+            return "too_soon"
+        return None
 
 
 def first_reason(checks: Iterable[tuple[str, Callable[..., bool]]], *of: object) -> str | None:
@@ -178,11 +221,6 @@ def restored(
     return update.model_copy(update={"tensors": tensors}), None
 
 
-def finite(tensors: Tensors) -> bool:
-    """Returns whether all values are finite and within ±``LIMIT``."""
-    return all(_bounded(array) for array in tensors.values() if is_float(array))
-
-
 def is_model(tensors: Tensors) -> bool:
     """Returns whether these tensors can be the weights of a model. The names must be valid, and at
     least one tensor must be trainable.
@@ -202,19 +240,12 @@ def check_initial(tensors: Tensors) -> None:
         )
 
 
-def _bounded(array: Array) -> bool:
-    # Comparisons with NaN are false. ``min`` and ``max`` need no temporary array. Convert to Python
-    # numbers, because float16 cannot hold LIMIT.
-    with np.errstate(invalid="ignore"):  # bfloat16 warns about NaN, other dtypes do not
-        return array.size == 0 or (float(array.min()) > -LIMIT and float(array.max()) < LIMIT)
-
-
-def is_stranger(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
+def _is_stranger(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
     """Returns whether the message is from a site that the run does not list."""
     return not message.client.isdecimal() and message.client not in rules.residents
 
 
-def is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
+def _is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
     """Returns whether the client exists and the update's id belongs to this client."""
     name = message.client
     if name.isdecimal() and not (str(int(name)) == name and int(name) < rules.clients):

@@ -63,13 +63,10 @@ from typing import Literal
 import numpy as np
 
 from fluffle.aggregator.coordinator.admission import (
-    ADVICE,
     EVALUATION_CHECKS,
     FAILURE_CHECKS,
     INITIAL_CHECKS,
-    OF_THE_MODEL,
-    OF_THE_TRAINING,
-    REASONS,
+    UpdateAdmission,
     first_reason,
 )
 from fluffle.aggregator.coordinator.buffer import Buffer
@@ -92,13 +89,12 @@ from fluffle.aggregator.coordinator.effects import (
     Unmask,
 )
 from fluffle.aggregator.coordinator.failures import MOST_FAILURES, FailuresInARow
+from fluffle.aggregator.coordinator.reasons import ADVICE, OF_THE_MODEL, OF_THE_TRAINING, REASONS
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.stopping import Stopping
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.aggregator.coordinator.update_admission import UpdateAdmission
 from fluffle.aggregator.strategies.base import Strategy, asks_of, broadcast_of, listener_of
-from fluffle.aggregator.triggers.base import Trigger
 from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.plugins.registry import guarded
 from fluffle.schemas import (
@@ -136,12 +132,11 @@ class Coordinator:
         run: RunStamp,
         checkpoint: Checkpoint,
         selector: Selector | None = None,
-        trigger: Trigger | None = None,
         helper_key: str | None = None,
         code: Path | None = None,
     ) -> None:
         """selector: chooses clients. Default: the experiment's selector, with all clients
-        available. trigger: decides when the buffer closes. Default: the experiment's trigger.
+        available.
         helper_key: the public key of the helper, if the run has its own helper.
         code: the folder of the experiment's files.
         """
@@ -154,7 +149,7 @@ class Coordinator:
         # Sums of masked updates are the same in any order.
         in_client_order = experiment.aggregation.deterministic and not self._secure
         self.buffer = Buffer(strategy, checkpoint, in_client_order, experiment.quorum)
-        self._trigger = trigger or make_trigger(experiment)
+        self._trigger = make_trigger(experiment, code)
         self._min_updates = experiment.min_updates
         self.evaluated: Evaluation | None = None
         self._plan = Plan.of(experiment, strategy.sends, asks_of(strategy), helper_key, code)
@@ -446,7 +441,7 @@ class Coordinator:
         heard, self._unheard = [version for version, _ in self._unheard], []
         self.version += 1
         self.updates += len(self.buffer.closed)
-        self.admission.close_version(self.buffer.closed)
+        self.admission.recent.add(self.buffer.closed)
         self._selector.observe(self.version, self.buffer.closed)
         self._attempt = self._extensions = 0
         self._resident_failed = False

@@ -18,13 +18,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.coordinator.admission import LIMIT
 from fluffle.aggregator.coordinator.effects import Fold
 from fluffle.aggregator.strategies.fold import Sum, blocks, squared_norm
 from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
 from fluffle.schemas.tensors import Array, is_float, spec
 
+#: The largest allowed value: the sum of a million such updates is still finite in float32.
+LIMIT = 1e30
 #: The median covers the updates of the last ``VERSIONS`` versions. The limit uses the median only
 #: if these versions have at least ``ENOUGH`` updates.
 VERSIONS, ENOUGH = 20, 10
@@ -70,6 +71,18 @@ class Measured(dict[str, Array]):
             if model.get(key) is not base:
                 return None
         return self._norms if sends == self._sends else None
+
+
+def finite(tensors: Tensors) -> bool:
+    """Returns whether all values are finite and within ±``LIMIT``."""
+    return all(_bounded(array) for array in tensors.values() if is_float(array))
+
+
+def _bounded(array: Array) -> bool:
+    # Comparisons with NaN are false. ``min`` and ``max`` need no temporary array. Convert to Python
+    # numbers, because float16 cannot hold LIMIT.
+    with np.errstate(invalid="ignore"):  # bfloat16 warns about NaN, other dtypes do not
+        return array.size == 0 or (float(array.min()) > -LIMIT and float(array.max()) < LIMIT)
 
 
 def norms_of(tensors: Tensors, model: Tensors, sends: str) -> dict[str, float]:

@@ -10,7 +10,8 @@ import json
 import math
 from collections.abc import Callable, Iterator
 
-from fluffle.aggregator.coordinator.admission import REASONS, own_id
+from fluffle.aggregator.coordinator.admission import own_id
+from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.wal import examine_log
 from fluffle.aggregator.triggers.base import Held

@@ -34,10 +34,10 @@ def main() -> None:
     errors: list[BaseException] = []
 
     def work(worker: str) -> None:
-        port = broker.worker(worker, 1)
+        port = kept.around(broker.worker(worker, 1))
         try:
             shared = SlotContext(
-                worker_id=worker, port=port, shutdown=Shutdown(port), journal=kept, states=states
+                worker_id=worker, port=port, shutdown=Shutdown(port), states=states
             )
             WorkerService(shared, 1).run()
         except BaseException as error:

@@ -138,12 +138,12 @@ def worker(
             port = broker.worker(name, slots)
             stack.callback(port.close)
             ports.append(port)
+            listed = kept.around(port)
             shared = SlotContext(
                 worker_id=name,
-                port=port,
-                shutdown=Shutdown(port),
+                port=listed,
+                shutdown=Shutdown(listed),
                 states=states,
-                journal=kept,
                 on_turn=metrics.on_turn,
                 simulate_devices=simulate_devices,
                 turnstile=turnstile,
@@ -175,7 +175,7 @@ def _reside(
     if wanted(os.environ):
         _log.info("This site writes no traces. Traces show turns, and sites do not get turns.")
     kept = Journal(journal)
-    reside(site, lambda port: Gate(port, policy, signing_key=key, journal=kept))
+    reside(site, lambda port: Gate(kept.around(port), policy, signing_key=key))
 
 
 def _signing_key(file: Path) -> bytes:

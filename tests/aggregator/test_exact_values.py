@@ -8,7 +8,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.admission import finite
+from fluffle.aggregator.coordinator.norms import finite
 from fluffle.aggregator.strategies.base import model_of, update_spec
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors

@@ -33,7 +33,7 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.masking import Member, Sealed, fixed, info, mask, mask_sum, public_key
-from fluffle.worker.services.outgoing import outgoing
+from fluffle.worker.services.answers import outgoing
 
 RUN = RunStamp(run_id="ward-1", run_started=1, epoch=1)
 WEIGHTS: Tensors = {

@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.admission import finite, restored
+from fluffle.aggregator.coordinator.admission import restored
+from fluffle.aggregator.coordinator.norms import finite
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, transforms
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.transforms import Draws

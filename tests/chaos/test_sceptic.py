@@ -81,14 +81,13 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run that has ended well, with its worker's journal beside it."""
     folder = tmp_path_factory.mktemp("sceptic")
     broker, trainer = EmbeddedBroker(), UsersTrainer(None)
-    port = broker.worker("w", 1)
+    port = Journal(folder / "w.jsonl").around(broker.worker("w", 1))
     shutdown = Shutdown(port)
     context = SlotContext(
         worker_id="w",
         port=port,
         shutdown=shutdown,
         states=ClientStates(),
-        journal=Journal(folder / "w.jsonl"),
     )
     slot = Slot(context, lambda plan: trainer)  # type: ignore[arg-type,return-value]
     thread = threading.Thread(target=slot.run)

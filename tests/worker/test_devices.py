@@ -9,7 +9,7 @@ import pytest
 from pydantic import ValidationError
 
 from fluffle.schemas import Experiment, Plan, Tensors
-from fluffle.worker.devices import Devices, as_sent
+from fluffle.worker.devices import Devices, attack_of
 
 N = 4000
 
@@ -264,7 +264,8 @@ def test_the_byzantine_share_of_clients_flips_the_sign_of_what_it_learned_and_no
         plan = Plan.of(Experiment.model_validate(document), "weights")
         base: Tensors = {"trainable/0": np.ones(2, np.float32), "non_trainable/0": np.zeros(1)}
         local: Tensors = {"trainable/0": np.full(2, 1.5, np.float32), "non_trainable/0": np.ones(1)}
-        return as_sent(plan, client, local, base)
+        attack = attack_of(plan, client)
+        return attack(local, base) if attack else local
 
     # Then three send the opposite, twice as far, in the same dtype; batch-norm statistics stay
     by_client = {c: sent(c) for c in map(str, range(10))}

@@ -12,7 +12,7 @@ import pytest
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
-from fluffle.broker import Envelope
+from fluffle.broker import Closed, Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, UserError
 from fluffle.worker.services.journal import Journal
@@ -30,11 +30,14 @@ def test_every_line_is_there_as_soon_as_it_is_written_and_a_restart_appends(tmp_
     path = tmp_path / "site" / "journal.jsonl"
     update = Envelope(b"1234", "client-update", "run:7:3", {"base_version": 5})
     # Given a worker that died between sending an update and its confirm
-    Journal(path).sending(update)
+    broker = EmbeddedBroker()
+    dead = Journal(path).around(broker.worker("w", 1))
+    dead.close()
+    with pytest.raises(Closed):
+        dead.submit(update)
     # When it starts again and sends it once more
-    again = Journal(path)
-    again.sending(update)
-    again.confirmed(update)
+    again = Journal(path).around(broker.worker("w", 1))
+    again.submit(update)
     # Then, with the file still open, all of it can be read
     lines = read(path)
     assert [line["what"] for line in lines] == ["sending", "sending", "confirmed"]
@@ -64,7 +67,7 @@ def test_what_a_worker_confirmed_is_what_the_ledger_has_or_will_get(tmp_path: Pa
         }
     )
     broker, path = EmbeddedBroker(), tmp_path / "journal.jsonl"
-    worker = WorkerService(shared(broker.worker("w", 2), "w", journal=Journal(path)), 2)
+    worker = WorkerService(shared(Journal(path).around(broker.worker("w", 2)), "w"), 2)
     thread = threading.Thread(target=worker.run)
     thread.start()
     service = AggregatorService(

@@ -16,7 +16,7 @@ pytest.importorskip("tensorflow")
 import keras
 import tensorflow as tf
 
-from fluffle.aggregator.coordinator.admission import finite
+from fluffle.aggregator.coordinator.norms import finite
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.plugins.user_code import give

@@ -23,7 +23,7 @@ from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, d
 from fluffle.schemas.tensors import spec
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.devices import Devices
-from fluffle.worker.services.outgoing import outgoing
+from fluffle.worker.services.answers import outgoing
 from fluffle.worker.services.resident import ResidentService
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.site.gate import Gate

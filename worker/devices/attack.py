@@ -6,7 +6,8 @@ and then send false values.
 
 from __future__ import annotations
 
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, partial
 
 import numpy as np
 
@@ -14,19 +15,23 @@ from fluffle.schemas import Plan, Tensors
 from fluffle.worker.devices.draws import generator
 
 
-def as_sent(plan: Plan, client: str, local: Tensors, base: Tensors) -> Tensors:
-    """Returns the tensors that a client sends. local: the client's weights after the training.
+def attack_of(plan: Plan, client: str) -> Callable[[Tensors, Tensors], Tensors] | None:
+    """Returns a function that falsifies a hostile client's weights; None for an honest client.
 
-    ``devices.byzantine`` is the share of hostile clients. A hostile client sends
-    base - scale * (local - base) for ``trainable`` tensors. So the hostile update points in the
-    opposite direction. All other tensors stay unchanged.
+    ``devices.byzantine`` is the share of hostile clients.
     """
     devices = plan.devices
     if devices is None or not devices.byzantine or not client.isdecimal():
-        return local
+        return None
     if int(client) not in _chosen(plan.seed, plan.task.clients, devices.byzantine):
-        return local
-    scale = devices.byzantine_scale or 1.0
+        return None
+    return partial(_reversed, devices.byzantine_scale or 1.0)
+
+
+def _reversed(scale: float, local: Tensors, base: Tensors) -> Tensors:
+    """Returns base - scale * (local - base) for ``trainable`` tensors, so the update points in the
+    opposite direction. All other tensors stay unchanged.
+    """
     return {
         key: np.subtract(base[key], scale * np.subtract(values, base[key]), dtype=values.dtype)
         if key.startswith("trainable/")

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,25 +13,21 @@ from fluffle.schemas import (
     Assignment,
     ClientFailed,
     ClientUpdate,
-    Evaluation,
-    GlobalModel,
+    Plan,
     Tensors,
     UserError,
+    transforms,
 )
 from fluffle.schemas.errors import describe, printable
-from fluffle.schemas.messages import MOST_METRIC, MOST_METRICS, VALIDATION, metric_name, state_name
-from fluffle.schemas.tensors import not_finite
+from fluffle.schemas.masking import masked_spec
+from fluffle.schemas.messages import MOST_METRIC, MOST_METRICS, metric_name, state_name
+from fluffle.schemas.tensors import DTYPES, not_finite, spec
+from fluffle.schemas.transforms import Draws
 from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.services.masker import Mask
-from fluffle.worker.services.outgoing import outgoing
+from fluffle.worker.services.masker import Mask, Masker
 from fluffle.worker.services.turn import Train
-from fluffle.worker.tasks.registry import load_task, trying
-from fluffle.worker.training.trained import LocalTrainer, Scope, Trained
-
-_log = logging.getLogger(__name__)
-
-#: Metrics that are not finite if a version has diverged.
-_LOSSES = ("loss", f"{VALIDATION}loss")
+from fluffle.worker.training.seeds import Streams
+from fluffle.worker.training.trained import Trained
 
 
 @dataclass(slots=True)
@@ -77,7 +71,7 @@ def make_update(
         worker=account.worker,
         sends=model.plan.sends,
         examples=trained.examples,
-        metrics=_finite(metrics),
+        metrics=finite(metrics),
         train_s=trained.seconds,
         slot_s=account.slot_s,
         received_bytes=account.received_bytes,
@@ -91,7 +85,7 @@ def make_update(
 def to_send(step: Train, trained: Trained) -> Tensors:
     """Returns the tensors of an update, before the steps in the plan's ``[[update]]``."""
     base = step.model.tensors
-    local = step.as_sent(trained.tensors, base)
+    local = step.attack(trained.tensors, base) if step.attack else trained.tensors
     return (delta(local, base) if step.model.plan.sends == "delta" else local) | trained.extra
 
 
@@ -106,7 +100,7 @@ def _check_converges(metrics: Mapping[str, float], tensors: Tensors) -> None:
         raise UserError(f"the training diverged ({name} is not finite): {advice}")
 
 
-def _finite(metrics: Mapping[str, float]) -> dict[str, float]:
+def finite(metrics: Mapping[str, float]) -> dict[str, float]:
     """Returns the metrics that are defined on these examples."""
     return {name: value for name, value in metrics.items() if math.isfinite(value)}
 
@@ -136,40 +130,35 @@ def numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
     return found
 
 
-def measured(
-    model: GlobalModel, trainer: LocalTrainer, states: ClientStates
-) -> tuple[dict[str, float], int]:
-    """Returns the metrics of a version, and the number of examples. Raises: UserError.
+def outgoing(
+    update: ClientUpdate,
+    plan: Plan,
+    state: Tensors | None,
+    noise: Callable[[], np.random.Generator],
+    mask: Mask | None = None,
+) -> tuple[ClientUpdate, Tensors]:
+    """Returns the update to send, and the state that the client keeps for its next update.
 
-    states: the clients' states, which an ``ArrayTask`` may use.
+    state: the state that the client kept after its last turn, or None if this process does not have
+    this state.
+    noise: a function that returns the random generator for the plan's noise. The noise protects the
+    client's data only if this generator's seed is secret. All other random numbers are determined
+    by the run's seed and the turn.
+    mask: a function that masks the update if the plan requires a mask. By default, updates are not
+    signed.
     """
-    state_of = partial(states.newest, model.run.run_id)
-    scope = Scope(model.version, model.wants_test, state_of=state_of)
-    return trying(load_task(model.plan), lambda: trainer.evaluate(model.tensors, scope))
-
-
-def evaluation_of(
-    model: GlobalModel, worker: str, metrics: Mapping[str, Any], examples: int, seconds: float = 0.0
-) -> Evaluation:
-    """Returns the message with the result of an evaluation. Metrics that are not finite are left
-    out, and the log names them. Raises: UserError in the same cases as ``numbers``.
-    """
-    found = numbers(metrics)
-    finite = _finite(found)
-    if left_out := sorted(found.keys() - finite.keys()):
-        _log.info(
-            f"version {model.version}: these metrics were left out, because they are not finite: "
-            f"{', '.join(left_out)}"
-        )
-    return Evaluation(
-        run=model.run,
-        version=model.version,
-        worker=worker,
-        metrics=finite,
-        examples=examples,
-        seconds=seconds,
-        diverged=None if all(math.isfinite(found.get(name, 0.0)) for name in _LOSSES) else True,
-    )
+    memory: Tensors = {}
+    if plan.update:
+        streams = Streams(plan.seed, update.client, update.turn, update.base_version)
+        draws = Draws(streams.generator("rounding"), noise())
+        tensors = update.tensors
+        if plan.secure:  # float64: the model's dtype must not round the noise
+            tensors = {key: np.asarray(array, np.float64) for key, array in tensors.items()}
+        tensors, memory = transforms.apply(plan.update, tensors, draws, state or {}, plan.code)
+        update = update.model_copy(update={"tensors": tensors})
+    if plan.secure:
+        update = (mask or Masker())(update, plan.secure)
+    return update, memory
 
 
 def load_state(states: ClientStates, step: Train) -> Tensors | None:
@@ -218,6 +207,16 @@ def failed_update(
         worker=worker,
         reason=describe(error),
     )
+
+
+def upload_bytes(plan: Plan, model: Tensors) -> int:
+    """Returns the size in bytes of an update of this model, without the tensors that a strategy
+    adds.
+    """
+    sent = transforms.sent_spec(plan.update or (), spec(model), plan.code)
+    if plan.secure:
+        sent = masked_spec(model, bool(plan.secure.signed))
+    return sum(math.prod(shape) * DTYPES[dtype].itemsize for dtype, shape in sent.values())
 
 
 def payload_bytes(tensors: Tensors) -> int:

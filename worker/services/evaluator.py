@@ -9,8 +9,9 @@ from collections.abc import Callable
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
 from fluffle.schemas.errors import contained, describe
-from fluffle.worker.services.answers import evaluation_of, failed_update, initial_update, measured
+from fluffle.worker.services.answers import failed_update, initial_update
 from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.evaluations import evaluation_of, measured
 from fluffle.worker.services.incoming import models
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.tasks.declared import among_sites

@@ -13,10 +13,12 @@ from __future__ import annotations
 import json
 import threading
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO, cast
 
-from fluffle.broker import Envelope
+from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import UserError
 
 #: Every journal starts with these bytes.
@@ -40,19 +42,13 @@ class Journal:
             except OSError as error:
                 raise _cannot_write(str(path), error) from error
 
-    def sending(self, envelope: Envelope) -> None:
-        """Record a message before it is sent. Raises: UserError if the file cannot be written."""
-        self._write("sending", envelope)
-
-    def confirmed(self, envelope: Envelope) -> None:
-        """Record a message after the broker's confirm. Raises: UserError if the file cannot be
-        written.
-        """
-        self._write("confirmed", envelope)
+    def around(self, port: WorkerPort) -> WorkerPort:
+        """Returns a port that works like this one, and lists its answers in this journal."""
+        return port if self._file is None else cast(WorkerPort, _Listed(port, self._write))
 
     def _write(self, what: str, envelope: Envelope) -> None:
-        if self._file is None:
-            return
+        """Raises: UserError if the file cannot be written."""
+        assert self._file is not None
         line = {
             "at": round(time.time(), 3),
             "what": what,
@@ -67,6 +63,20 @@ class Journal:
                 self._file.flush()
             except OSError as error:
                 raise _cannot_write(self._file.name, error) from error
+
+
+@dataclass(eq=False)
+class _Listed:
+    port: WorkerPort
+    write: Callable[[str, Envelope], None]
+
+    def submit(self, envelope: Envelope) -> None:
+        self.write("sending", envelope)
+        self.port.submit(envelope)
+        self.write("confirmed", envelope)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.port, name)
 
 
 def _check_is_journal(path: Path) -> None:

@@ -11,10 +11,9 @@ from functools import partial
 
 from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan
 from fluffle.schemas.devices import DevicesTable
-from fluffle.worker.devices import DeviceOutcome, Devices, as_sent
+from fluffle.worker.devices import DeviceOutcome, Devices, attack_of
 from fluffle.worker.services import turn
-from fluffle.worker.services.answers import payload_bytes
-from fluffle.worker.services.outgoing import upload_bytes
+from fluffle.worker.services.answers import payload_bytes, upload_bytes
 from fluffle.worker.training.per_plan import PerPlan
 
 
@@ -64,15 +63,15 @@ class SimulatedDevices:
         yield turn.Wait(outcome.download_s(payload_bytes(model.tensors)))
         if outcome.lost_at == "before_training":
             return None
-        result: ClientUpdate | BaseException | turn.Stopped | None = yield turn.Train(
+        result: ClientUpdate | BaseException | turn.TooOld | None = yield turn.Train(
             assignment,
             model,
             epochs=outcome.epochs,
             takes_s=outcome.train_s,
-            as_sent=partial(as_sent, plan, client),
+            attack=attack_of(plan, client),
             needed=outcome.lost_at is None,
         )
-        if isinstance(result, turn.Stopped):
+        if isinstance(result, turn.TooOld):
             return result
         if isinstance(result, BaseException):
             yield turn.Wait(0.0)

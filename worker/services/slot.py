@@ -47,7 +47,6 @@ from fluffle.worker.services.answers import (
 )
 from fluffle.worker.services.at_work import AtWork
 from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.services.journal import Journal
 from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated import SimulatedDevices
@@ -80,7 +79,6 @@ class SlotContext:
     #: Stores the states that clients keep for their next turns. The code that made this object must
     #: close it.
     states: ClientStates = field(default_factory=ClientStates)
-    journal: Journal = field(default_factory=Journal)
     returned: ReturnedTurns = field(default_factory=ReturnedTurns)
     at_work: AtWork = field(default_factory=AtWork)
     #: A function that is called after each turn with the turn's answer, or with None if the answer
@@ -258,7 +256,7 @@ class Slot:
         start = next_start(now)
         return start < math.inf and self._live(start - now, run)
 
-    def _train(self, step: steps.Train) -> ClientUpdate | BaseException | steps.Stopped:
+    def _train(self, step: steps.Train) -> ClientUpdate | BaseException | steps.TooOld:
         try:
             trainer = self._trainers.of(step.model.plan)
             state = load_state(self._worker.states, step)
@@ -280,7 +278,7 @@ class Slot:
                 f"stopped the training of client {step.assignment.client}: its update from version "
                 f"{step.model.version} would now be too old to count"
             )
-            return steps.Stopped()
+            return steps.TooOld()
         except BaseException as error:  # after an error in a task, the worker skips only one turn
             return contained(error)
         self._failures = 0
@@ -352,10 +350,7 @@ class Slot:
 
     def _send(self, message: Message) -> None:
         with self._span.start("submit") as span:
-            envelope = Envelope.of(message, span.headers())
-            self._worker.journal.sending(envelope)
-            self._worker.shutdown.submit(envelope)
-            self._worker.journal.confirmed(envelope)
+            self._worker.shutdown.submit(Envelope.of(message, span.headers()))
 
     def _slot_s(self) -> float:
         now = time.perf_counter()

@@ -68,14 +68,14 @@ class Fetch:
 
 
 @dataclass(slots=True)
-class Stopped:
+class TooOld:
     """A reply to ``Train``: the training was stopped, because its base version became too old."""
 
 
 @dataclass(slots=True)
 class Train:
     """Let the client train, starting from this model. The reply is the update, the error or
-    ``Stopped``. If the update is not ``needed``, the reply can be None.
+    ``TooOld``. If the update is not ``needed``, the reply can be None.
     """
 
     assignment: Assignment
@@ -85,9 +85,9 @@ class Train:
     #: A function (number of examples) that returns the shortest allowed duration of the training,
     #: in seconds.
     takes_s: Callable[[int], float] = lambda examples: 0.0
-    #: A function (trained values, the model's values) that returns the values that the client sends
-    #: in place of the trained values.
-    as_sent: Callable[[Tensors, Tensors], Tensors] = lambda local, base: local
+    #: For a hostile client: a function (trained values, the model's values) that returns the values
+    #: that the client sends instead.
+    attack: Callable[[Tensors, Tensors], Tensors] | None = None
     #: False if the update will be lost. If a driver knows the duration of this training, it can
     #: skip the training.
     needed: bool = True
@@ -154,11 +154,11 @@ Action = Initialise | Fetch | Train | Submit | Report | Pause | Available | Begi
 #: If a docstring names no reply, the reply is None.
 Actions = Generator[Action, Any, None]
 #: The actions of a training. Their result is the reply to ``Train``.
-TrainingActions = Generator[Action, Any, ClientUpdate | BaseException | Stopped | None]
+TrainingActions = Generator[Action, Any, ClientUpdate | BaseException | TooOld | None]
 
 
 def _train_at_once(assignment: Assignment, model: GlobalModel) -> TrainingActions:
-    result: ClientUpdate | BaseException | Stopped = yield Train(assignment, model)
+    result: ClientUpdate | BaseException | TooOld = yield Train(assignment, model)
     return result
 
 
@@ -181,7 +181,7 @@ def turn_of(
     model = yield from newest_model(assignment)
     if model is None:
         return
-    while isinstance(result := (yield from train(assignment, model)), Stopped):
+    while isinstance(result := (yield from train(assignment, model)), TooOld):
         model = yield from newest_model(assignment, seen=model)
         if model is None:
             return

@@ -50,7 +50,6 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.steps import Clip
-from fluffle.worker.services.journal import Journal
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.policy import OpenPolicy, SitePolicy
@@ -87,11 +86,9 @@ class Gate:
         audit: AuditLog | None = None,
         *,
         signing_key: bytes | None = None,
-        journal: Journal | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         """signing_key: the site's key for secure aggregation.
-        journal: records every message before and after it is sent.
         clock: a function that returns the seconds since 1970.
         Raises: UserError if the log's chain is broken.
         """
@@ -99,7 +96,6 @@ class Gate:
         self._policy = policy
         self._audit = audit
         self._masker = Masker(policy.helper.key if policy.helper else "", signing_key)
-        self._journal = journal or Journal()
         self._clock = clock
         #: The bytes of all updates and failures that this gate has sent.
         self.bytes_up = 0
@@ -181,11 +177,9 @@ class Gate:
         # Log the message before it leaves, and count it even if the broker never confirms it.
         cost = {} if rho is None else {"rho": rho}
         self._log("sending", leaving, **cost)
-        self._journal.sending(leaving)
         self._count(self._clock(), leaving.size, rho)
         self._port.submit(leaving)
         self.bytes_up += leaving.size
-        self._journal.confirmed(leaving)
         if self._audit is not None:
             self._audit.add("confirmed", message_id=leaving.message_id)
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+import fluffle.aggregator.intake
 import fluffle.aggregator.ledger.writer
-import fluffle.aggregator.prefetch
 import fluffle.aggregator.service
 from fluffle.aggregator.ledger.archive import Archive, Place
 from fluffle.aggregator.ledger.disk import cannot_write, make_folder
@@ -77,7 +77,7 @@ def faulty_disk(world: World) -> Iterator[None]:
         patch.object(fluffle.aggregator.service, "Ledger", FaultyLedger),
         patch.object(fluffle.aggregator.ledger.writer, "Store", FaultyStore),
         patch.object(fluffle.aggregator.ledger.writer, "Archive", FaultyArchive),
-        patch.object(fluffle.aggregator.prefetch, "MAX_PREFETCH", world.setting.max_prefetch),
+        patch.object(fluffle.aggregator.intake, "MAX_PREFETCH", world.setting.max_prefetch),
     ):
         yield
 

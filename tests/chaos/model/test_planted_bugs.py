@@ -35,7 +35,7 @@ def acks_before_the_commit(patch: pytest.MonkeyPatch) -> None:
 
     def planted(self: Leader, effect: Any, delivery: Any) -> None:
         if isinstance(effect, MakeVersion | SaveBuffer):
-            self._settle()
+            self._intake.ack()
         do(self, effect, delivery)
 
     patch.setattr(Leader, "_do", planted)
@@ -70,7 +70,7 @@ def acks_what_the_open_buffer_holds(patch: pytest.MonkeyPatch) -> None:
     seen_in = Leader._seen_in
 
     def planted(self: Leader, message: Any) -> Any:
-        if isinstance(message, ClientUpdate) and message.update_id in self._unacked:
+        if isinstance(message, ClientUpdate) and message.update_id in self._intake.unacked:
             return "ledger"
         return seen_in(self, message)
 

@@ -1,0 +1,57 @@
+"""Measures a version, and makes the message with the result."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from fluffle.schemas import Evaluation, GlobalModel
+from fluffle.schemas.messages import VALIDATION
+from fluffle.worker.services.answers import finite, numbers
+from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.training.trained import LocalTrainer, Scope
+
+_log = logging.getLogger(__name__)
+
+#: Metrics that are not finite if a version has diverged.
+_LOSSES = ("loss", f"{VALIDATION}loss")
+
+
+def measured(
+    model: GlobalModel, trainer: LocalTrainer, states: ClientStates
+) -> tuple[dict[str, float], int]:
+    """Returns the metrics of a version, and the number of examples. Raises: UserError.
+
+    states: the clients' states, which an ``ArrayTask`` may use.
+    """
+    state_of = partial(states.newest, model.run.run_id)
+    scope = Scope(model.version, model.wants_test, state_of=state_of)
+    return trying(load_task(model.plan), lambda: trainer.evaluate(model.tensors, scope))
+
+
+def evaluation_of(
+    model: GlobalModel, worker: str, metrics: Mapping[str, Any], examples: int, seconds: float = 0.0
+) -> Evaluation:
+    """Returns the message with the result of an evaluation. Metrics that are not finite are left
+    out, and the log names them. Raises: UserError in the same cases as ``numbers``.
+    """
+    found = numbers(metrics)
+    defined = finite(found)
+    if left_out := sorted(found.keys() - defined.keys()):
+        _log.info(
+            f"version {model.version}: these metrics were left out, because they are not finite: "
+            f"{', '.join(left_out)}"
+        )
+    return Evaluation(
+        run=model.run,
+        version=model.version,
+        worker=worker,
+        metrics=defined,
+        examples=examples,
+        seconds=seconds,
+        diverged=None if all(math.isfinite(found.get(name, 0.0)) for name in _LOSSES) else True,
+    )
