@@ -44,7 +44,7 @@ from fluffle.aggregator.glimpses import Glimpses
 from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.observer import Observer, overriding
+from fluffle.aggregator.observer import Observer
 from fluffle.aggregator.presence import Presence
 from fluffle.aggregator.progress import Progress
 from fluffle.aggregator.run_context import RunContext
@@ -106,9 +106,6 @@ class Leader:
             Glimpses(coordinator, self.presence, port, run),
             *observers,
         )
-        self._ticks = overriding(self._observers, "tick")
-        self._afters = overriding(self._observers, "after")
-        self._timers = overriding(self._observers, "timed")
         self._said_what_decides = False
         self._intake = Intake(port, self._experiment, resumes=ledger.durable)
         #: How many updates may wait for the ledger.
@@ -141,8 +138,8 @@ class Leader:
         and no message arrived in time.
         """
         self.presence.flush()
-        for tick in self._ticks:
-            tick()
+        for observer in self._observers:
+            observer.tick()
         now = self._clock()
         if self._asked is not None:
             return self._await_masks(self._asked, timeout_s)
@@ -290,8 +287,8 @@ class Leader:
     def _execute(self, effects: Iterable[Effect], delivery: Delivery | None) -> None:
         for effect in effects:
             self._do(effect, delivery)
-            for after in self._afters:
-                after(effect)
+            for observer in self._observers:
+                observer.after(effect)
 
     def _do(self, effect: Effect, delivery: Delivery | None) -> None:
         if isinstance(effect, CallAt):
@@ -357,8 +354,9 @@ class Leader:
 
     def _timed(self, stage: str, started: float) -> None:
         """Tell the observers how long a stage took. ``started``: by ``time.perf_counter``."""
-        for timed in self._timers:
-            timed(stage, time.perf_counter() - started)
+        seconds = time.perf_counter() - started
+        for observer in self._observers:
+            observer.timed(stage, seconds)
 
     def _hold(self, update_id: str, delivery: Delivery) -> None:
         if self._ledger.keeps_updates and update_id not in self._intake.unacked:

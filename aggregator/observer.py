@@ -7,9 +7,6 @@ published. No decision depends on observers. To add an observer, write a subclas
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any, Literal
-
 from fluffle.aggregator.coordinator.effects import Effect
 
 
@@ -33,13 +30,3 @@ class Observer:
         """Called when this leader stops. how: how the run ended, or "stopped" if the run can be
         resumed.
         """
-
-
-def overriding(
-    observers: Iterable[Observer], name: Literal["tick", "after", "timed"]
-) -> list[Callable[..., Any]]:
-    """Returns the method ``name`` of all observers whose classes define this method. The others
-    need no call.
-    """
-    own = getattr(Observer, name)
-    return [getattr(one, name) for one in observers if getattr(type(one), name) is not own]

@@ -9,9 +9,7 @@ With ``engine = "auto"``, the first condition that is true decides::
     otherwise                             tensorflow
 
 The ledger and every plan contain the chosen engine. Keras can use only one engine in a process,
-so JAX is tested in another process::
-
-    python -m fluffle.engine < experiment.json
+so JAX is tested in another process.
 """
 
 from __future__ import annotations
@@ -19,7 +17,6 @@ from __future__ import annotations
 import importlib.util
 import json
 import logging
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -27,10 +24,9 @@ from typing import Any, Literal
 from pydantic import ValidationError
 
 from fluffle.aggregator.ledger.view import recorded
+from fluffle.apart import Answer, apart
 from fluffle.plugins import user_code
-from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.signals import answered
 
 _log = logging.getLogger(__name__)
 
@@ -101,43 +97,25 @@ def _tried(experiment: Experiment, code: Path) -> tuple[Engine, str]:
             "defined in this process"
         )
     try:
-        on_jax = with_engine(experiment, "jax")
+        apart(_check_jax, with_engine(experiment, "jax"), code)
     except UserError as error:
         return "tensorflow", str(error)
-    settings = {
-        FOLDER: str(code.resolve()),
-        "XLA_PYTHON_CLIENT_PREALLOCATE": "false",  # keep the GPU free for the run
-    }
-    said, last_line = answered("fluffle.engine", [], on_jax.model_dump_json(), settings)
-    lines = [line for line in said.splitlines() if line.startswith("{")]
-    if not lines:
-        return "tensorflow", f"testing JAX failed: {last_line}"
-    against = json.loads(lines[-1])["against"]
-    return ("tensorflow", against) if against else ("jax", "JAX is installed and supports this run")
+    except ChildProcessError as error:
+        return "tensorflow", f"testing JAX failed: {error}"
+    return "jax", "JAX is installed and supports this run"
 
 
-def _against(experiment: Experiment) -> str | None:
-    """Returns why JAX should not run this experiment, or None. Only for a new process."""
-    from fluffle.worker.tasks.registry import load_task, use
+def _check_jax(experiment: Experiment) -> Answer:
+    """Raises: UserError with the reason why JAX should not run this experiment."""
+    from fluffle.worker.tasks.registry import load_task
     from fluffle.worker.training.algorithms.registry import algorithm_of
-    from fluffle.worker.training.runtime import configure
+    from fluffle.worker.training.building import new_model
+    from fluffle.worker.training.lanes.support import check_algorithm, is_slower
+    from fluffle.worker.training.trial import check
 
-    try:
-        configure(1, "jax")
-        use()
-        from fluffle.worker.training.building import new_model
-        from fluffle.worker.training.lanes.support import check_algorithm, is_slower
-        from fluffle.worker.training.trial import check
-
-        check(experiment)
-        plan = Plan.of(experiment, "delta")
-        check_algorithm(plan, algorithm_of(plan))
-        if is_slower(new_model(load_task(plan))):
-            return "TensorFlow is faster for this model's depthwise convolutions"
-    except UserError as error:
-        return str(error)
-    return None
-
-
-if __name__ == "__main__":
-    print(json.dumps({"against": _against(Experiment.stored(sys.stdin.read()))}))
+    check(experiment)
+    plan = Plan.of(experiment, "delta")
+    check_algorithm(plan, algorithm_of(plan))
+    if is_slower(new_model(load_task(plan))):
+        raise UserError("TensorFlow is faster for this model's depthwise convolutions")
+    return {}, {}

@@ -1,21 +1,15 @@
 """Weights of version 0 from a file: ``--initial``.
 
 A weights file from a run's folder, or a ``.npz`` from ``fluffle export``, is used unchanged. An
-aggregator has no Keras, so another process reads Keras models::
-
-    python -m fluffle.initial MODEL.keras RESULT < experiment.json
+aggregator has no Keras, so another process reads Keras models.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import logging
-import sys
-import tempfile
 import zipfile
-from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -24,12 +18,12 @@ from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
+from fluffle.apart import Answer, apart
 from fluffle.plugins import user_code
-from fluffle.plugins.registry import FOLDER, usual_code
+from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
-from fluffle.schemas.codec import pack, unpack
+from fluffle.schemas.codec import unpack
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
-from fluffle.signals import answered
 
 _log = logging.getLogger(__name__)
 
@@ -111,53 +105,28 @@ def check_began_with(run: RunContext) -> None:
 
 def _from_keras(path: Path, experiment: Experiment, code: Path) -> Tensors:
     if user_code.registered(experiment.task.name, "task") is not None:
-        from fluffle.worker.training.transfer import transfer
-
-        here = transfer(Plan.of(experiment, "delta", code=code), path)
-        _say(path, here.said)
-        return here.tensors
-    if importlib.util.find_spec("tensorflow") is None:
+        head, tensors = _transferred(experiment, str(path), code)
+    elif importlib.util.find_spec("tensorflow") is None:
         raise UserError(
             f"--initial {path}: reading a Keras model needs TensorFlow: pip install "
             "'fluffle[cpu]'. Or use --initial with a .npz from `fluffle export`, or with a file "
             "from a run's weights folder."
         )
-    with tempfile.TemporaryDirectory() as folder:
-        result = Path(folder) / "initial"
-        where = {FOLDER: str(code.resolve())}
-        _, error = answered("fluffle.initial", [path, result], experiment.model_dump_json(), where)
-        if not result.exists():
-            raise UserError(f"--initial {path}: reading it failed: {error}")
-        head, tensors = unpack(result.read_bytes())
-    if "error" in head:
-        raise UserError(f"--initial: {head['error']}")
-    _say(path, head["said"])
-    return tensors or {}
-
-
-def _say(path: Path, lines: Iterable[str]) -> None:
-    for line in lines:
+    else:
+        try:
+            head, tensors = apart(_transferred, experiment, code, str(path))
+        except UserError as error:
+            raise UserError(f"--initial: {error}") from None
+        except ChildProcessError as error:
+            raise UserError(f"--initial {path}: reading it failed: {error}") from None
+    for line in head["said"]:
         _log.warning("--initial %s: %s", path.name, line)
+    return tensors
 
 
-def _answer(path: Path, experiment: Experiment) -> tuple[dict[str, Any], Tensors]:
-    """Read a Keras model for ``initial_weights``, in the process that has Keras. Returns a dict and
-    the weights. The dict has the lines to log, or the error.
-    """
-    from fluffle.worker.tasks.registry import use
-    from fluffle.worker.training.runtime import configure
+def _transferred(experiment: Experiment, path: str, code: Path | None = None) -> Answer:
+    """Read a Keras model. Returns the lines to log, and the weights. Raises: UserError."""
+    from fluffle.worker.training.transfer import transfer
 
-    try:
-        configure(1, experiment.training.engine)
-        use()
-        from fluffle.worker.training.transfer import transfer
-
-        found = transfer(Plan.of(experiment, "delta"), path)
-    except UserError as error:
-        return {"error": str(error)}, {}
+    found = transfer(Plan.of(experiment, "delta", code=code), Path(path))
     return {"said": found.said}, found.tensors
-
-
-if __name__ == "__main__":
-    answer = pack(*_answer(Path(sys.argv[1]), Experiment.stored(sys.stdin.read())))
-    Path(sys.argv[2]).write_bytes(answer)

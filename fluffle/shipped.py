@@ -1,4 +1,4 @@
-"""Built-in experiments: ``fluffle run mnist`` needs no file.
+"""Finds the experiment that a user names: a file, a task, or a built-in one, such as ``mnist``.
 
 The built-in experiments are in fluffle/experiments, which links to the repository's folder
 experiments.
@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import logging
 import tomllib
+from collections.abc import Iterable, Mapping
 from importlib.resources import files
 from pathlib import Path
+from typing import Any
 
-from fluffle.plugins.user_code import is_custom
-from fluffle.schemas import UserError
+from fluffle.experiment_file import changed, experiment_of, read_document
+from fluffle.plugins.user_code import is_custom, with_folder
+from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.errors import nearest
 
 _log = logging.getLogger(__name__)
@@ -26,6 +29,27 @@ def shipped() -> dict[str, Path]:
         if not is_custom(task.get("name", "")):
             found[path.stem] = path
     return found
+
+
+def load_source(
+    given: Path, settings: Iterable[str], environment: Mapping[str, str]
+) -> tuple[Experiment, Path]:
+    """Read the experiment that a command names, as in ``read_source``. Returns the experiment, and
+    the folder of its Python files. Raises: UserError.
+    """
+    document, code = read_source(given)
+    folder = code if given.is_file() else Path()
+    return experiment_of(changed(document, settings, environment), folder, str(given)), code
+
+
+def read_source(given: Path, here: Path = Path()) -> tuple[dict[str, Any], Path]:
+    """Returns the tables of a file, of a built-in experiment or of ``FILE.py:Class``, and the
+    folder of their Python files. here: that folder for a built-in experiment. Raises: UserError.
+    """
+    if of_task := with_folder(given):
+        return {"task": {"name": of_task[0]}}, of_task[1]
+    path = experiment_file(given)
+    return read_document(path), path.parent if path == given else here
 
 
 def experiment_file(given: Path) -> Path:
@@ -55,15 +79,6 @@ def experiment_file(given: Path) -> Path:
         f"There is no file {given} and no built-in experiment of this name{meant} Built-in "
         f"experiments: {', '.join(known)}"
     )
-
-
-def code_folder(given: Path, file: Path) -> Path:
-    """Returns the folder of an experiment's Python files. For a built-in experiment, this is the
-    current folder, because the user may name files on the command line.
-
-    given: what the user typed. file: what ``experiment_file`` returned for it.
-    """
-    return file.parent if file == given else Path()
 
 
 def completions(incomplete: str) -> list[str]:

@@ -52,24 +52,6 @@ def start(module: str, words: Sequence[str], log: Path, environment: Mapping[str
         )
 
 
-def answered(
-    module: str, words: Sequence[str | Path], asked: str, environment: Mapping[str, str]
-) -> tuple[str, str]:
-    """Run a module of Fluffle in another process until it ends. Returns its output, and the last
-    line of its errors. asked: the text that the module reads from stdin.
-    """
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", module, *words],
-        input=asked,
-        env={**os.environ, **environment},
-        capture_output=True,
-        text=True,
-        errors="replace",
-    )
-    errors = [line for line in done.stderr.splitlines() if line.strip()]
-    return done.stdout, "".join(errors[-1:])
-
-
 def tell_to_stop(processes: Collection[Process]) -> None:
     """Send SIGTERM to these processes, if they still run."""
     for process in processes:

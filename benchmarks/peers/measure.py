@@ -21,7 +21,8 @@ import numpy as np
 import psutil
 
 from fluffle.experiment_file import load_experiment
-from fluffle.worker.tasks.registry import task_of
+from fluffle.schemas import Plan
+from fluffle.worker.tasks.registry import load_task
 
 HERE, ROOT = Path(__file__).parent, Path(__file__).parents[2]
 CACHE = ROOT / ".venv-peers"
@@ -121,7 +122,7 @@ def installed(name: str) -> str | None:
 def write(file: Path, folder: Path) -> None:
     """Write an experiment's examples and settings for workload.py."""
     told = load_experiment(file)
-    task = task_of(told.task, told.partition, told.experiment.seed, file.parent)
+    task = load_task(Plan.of(told, "delta", code=file.parent))
     data, clients = task.dataset(), told.task.clients
     chosen = np.stack([task.client_indices(str(client)) for client in range(clients)])
     x = data.x[chosen].astype(np.float32) / 255

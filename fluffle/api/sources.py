@@ -16,12 +16,12 @@ from os import PathLike
 from pathlib import Path
 from typing import Any
 
-from fluffle.experiment_file import experiment_of, full_name, read_document, table_with
+from fluffle.experiment_file import experiment_of, full_name, table_with
 from fluffle.logs import as_python_warnings
 from fluffle.plugins import user_code
 from fluffle.plugins.user_code import HERE, give, with_folder
 from fluffle.schemas import Experiment, UserError
-from fluffle.shipped import experiment_file
+from fluffle.shipped import read_source
 
 Source = str | Path | Mapping[str, Any] | Experiment
 _log = logging.getLogger(__name__)
@@ -57,10 +57,7 @@ def document_of(source: Source) -> tuple[dict[str, Any], Path]:
         return document, Path()
     if not isinstance(source, str | PathLike):
         raise UserError(_no_source(source))
-    if of_task := with_folder(source):
-        return {"task": {"name": of_task[0]}}, of_task[1]
-    path = experiment_file(Path(source))
-    return read_document(path), path.parent if path == Path(source) else _script_folder()
+    return read_source(Path(source), _script_folder())
 
 
 def _script_folder() -> Path:

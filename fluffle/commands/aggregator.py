@@ -58,21 +58,20 @@ def aggregator(
     from fluffle.commands.service import connect, may_leave_early, metrics_at, wait_for_signal
     from fluffle.commands.summary import STOPPED, exit_as, print_json
     from fluffle.device_files import check_travels
-    from fluffle.experiment_file import load_experiment
     from fluffle.helper.service import check_helper_key
     from fluffle.initial import check_began_with, initial_weights
     from fluffle.metrics import AggregatorMetrics
     from fluffle.run_folders import check_folder, read_summary
     from fluffle.schemas import transforms
-    from fluffle.shipped import experiment_file
+    from fluffle.shipped import load_source
     from fluffle.signals import stopping
     from fluffle.tracking import tracked, trackers
     from fluffle.worker.tasks.registry import check_name
 
-    file = experiment_file(file)
-    experiment = load_experiment(file, settings or [], os.environ)
-    make_strategy(experiment, file.parent)  # fail now if it cannot be loaded
-    transforms.check(experiment.update or (), file.parent)
+    experiment, code = load_source(file, settings or [], os.environ)
+    run = RunContext(experiment, out, code=code)
+    make_strategy(experiment, code)  # fail now if it cannot be loaded
+    transforms.check(experiment.update or (), code)
     check_name(experiment.task.name)
     followed = trackers(tensorboard, mlflow, tracker or [], wandb)
     check_travels(experiment)
@@ -83,9 +82,9 @@ def aggregator(
             "--replicate copies the run through the broker, but the broker cannot keep every "
             "update. Remove --replicate, or set aggregation.keep_updates = false."
         )
-    weights = None if initial is None else initial_weights(initial, experiment, file.parent)
-    run = RunContext(experiment, out, code=file.parent, initial=weights)
-    check_began_with(run)
+    if initial is not None:
+        run = replace(run, initial=initial_weights(initial, experiment, code))
+        check_began_with(run)
     heartbeat_s = _REPLICATED_HEARTBEAT_S if replicate else HEARTBEAT_S
     broker = connect(url, federation, "aggregator", connect_timeout, heartbeat_s)
     with (

@@ -49,23 +49,14 @@ def run(
     """
     from fluffle.aggregator.run_context import RunContext
     from fluffle.display import Display, print_summary
-    from fluffle.experiment_file import load_experiment
     from fluffle.launch import launch
     from fluffle.placement import Placement
-    from fluffle.plugins.user_code import with_folder
     from fluffle.run_folders import run_folder
-    from fluffle.shipped import code_folder, experiment_file
+    from fluffle.shipped import load_source
     from fluffle.tracking import trackers
     from fluffle.worker.tasks.registry import data_at
 
-    if of_task := with_folder(file):
-        name, code = of_task
-        with_task = [f"task.name={name}", *(settings or [])]
-        experiment = load_experiment(None, with_task, os.environ)
-    else:
-        given_file, file = file, experiment_file(file)
-        code = code_folder(given_file, file)
-        experiment = load_experiment(file, settings or [], os.environ)
+    experiment, code = load_source(file, settings or [], os.environ)
     url = options.broker_for(context, url, clock)
     followed = trackers(tensorboard, mlflow, tracker or [], wandb)
     name = experiment.experiment.name

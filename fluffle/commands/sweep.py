@@ -19,6 +19,7 @@ from fluffle.experiment_file import changed, read_document, value_of
 from fluffle.invocation import to_paste
 from fluffle.schemas.errors import UserError
 from fluffle.schemas.toml_text import from_toml
+from fluffle.shipped import read_source
 
 if TYPE_CHECKING:
     from fluffle.api.halving import Halving
@@ -84,11 +85,10 @@ def sweep(
     from fluffle.api.sweeps import sweep as run_sweep
     from fluffle.commands.run import command_words
     from fluffle.logs import to_stderr, written_by
-    from fluffle.shipped import code_folder, experiment_file
 
     context.with_resource(written_by(to_stderr))
-    given_file, file = file, experiment_file(file)
-    document = changed(read_document(file), settings or [], os.environ)
+    document, code = read_source(file)
+    document = changed(document, settings or [], os.environ)
     tried: list[tuple[str, Sequence[Any] | Range]] = [*map(grid_values, grid or [])]
     tried += map(range_of, ranges or [])
     if ranges and random is None:
@@ -112,7 +112,7 @@ def sweep(
             out=out,
             clock=clock,
             slots=slots,
-            code=code_folder(given_file, file),
+            code=code,
             data=data,
             target=target,
         )

@@ -13,7 +13,8 @@ import pytest
 import fluffle as fl
 from fluffle.api.sources import resolve
 from fluffle.experiment_file import load_experiment
-from fluffle.shipped import code_folder, experiment_file, shipped
+from fluffle.schemas.device_tables import rows_of
+from fluffle.shipped import experiment_file, load_source, shipped
 from tests.docs import ROOT
 from tests.fluffle.test_commands import says
 
@@ -58,6 +59,16 @@ def test_a_key_as_an_option_is_met_with_what_to_write() -> None:
         assert says("run", "mnist", *words).endswith(f"Write {wanted}")
 
 
+def test_a_command_finds_the_files_for_an_experiment_of_ours_in_the_current_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("devices.csv").write_text("latency_s,seconds_per_example\n1,0.1\n2,0.2\n")
+    experiment, code = load_source(Path("mnist"), ["devices.hardware=devices.csv"], {})
+    assert len(rows_of(experiment.devices.hardware)) == 2
+    assert code == Path()
+
+
 def test_code_for_an_experiment_of_ours_is_beside_the_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -66,7 +77,6 @@ def test_code_for_an_experiment_of_ours_is_beside_the_script(
     assert resolve("mnist", {"algorithm": "prox.py:Prox"}).code == tmp_path
     (tmp_path / "own.toml").write_text("")
     assert resolve(tmp_path / "own.toml").code == tmp_path
-    assert code_folder(Path("mnist"), experiment_file(Path("mnist"))) == Path()
 
 
 TASK = """

@@ -11,10 +11,10 @@ import pytest
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.export import read_weights
-from fluffle.schemas import Experiment
+from fluffle.schemas import Experiment, Plan
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.simulation.virtual import VirtualRun
-from fluffle.worker.tasks.registry import task_of
+from fluffle.worker.tasks.registry import load_task
 
 CODE = """
 import numpy as np
@@ -87,6 +87,7 @@ def test_each_run_uses_the_files_of_its_own_folder(folders: list[Path]) -> None:
 
 
 def test_each_task_is_dealt_by_the_partition_of_its_own_folder(folders: list[Path]) -> None:
-    tables = TaskTable(name="mine.py:Data", clients=2), PartitionTable(kind="mine.py:Few")
-    tasks = [task_of(*tables, 0, folder) for folder in folders]
+    task = TaskTable(name="mine.py:Data", clients=2)
+    experiment = Experiment(task=task, partition=PartitionTable(kind="mine.py:Few"))
+    tasks = [load_task(Plan.of(experiment, "delta", code=folder)) for folder in folders]
     assert [len(task.client_indices("1")) for task in tasks] == [1, 2]

@@ -17,7 +17,7 @@ from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.worker.tasks import registry as tasks
-from fluffle.worker.tasks.registry import load_task, open_data, task_of
+from fluffle.worker.tasks.registry import load_task, open_data
 from fluffle.worker.tasks.task import Task
 
 MINE = """
@@ -232,4 +232,6 @@ def test_parameters_that_a_task_does_not_take_are_named(
 
 def test_a_task_of_fluffles_own_takes_no_parameters() -> None:
     with pytest.raises(UserError, match="needs a task of your own, but digits-lr comes"):
-        task_of(TaskTable(name="digits-lr", parameters={"a": 1}), PartitionTable(), 5)
+        load_task(
+            Plan.of(Experiment(task=TaskTable(name="digits-lr", parameters={"a": 1})), "delta")
+        )

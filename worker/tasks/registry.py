@@ -154,25 +154,9 @@ def _say_which_classes(task: Task, here: Examples) -> None:
 
 def load_task(plan: Plan) -> Task:
     """Returns the plan's task, which all trainers of this process share. Raises: UserError."""
-    return task_of(plan.task, plan.partition, plan.seed, plan.code, plan.data)
-
-
-def task_of(
-    table: TaskTable,
-    partition: PartitionTable,
-    seed: int,
-    code: Path | None = None,
-    data: Path | None = None,
-) -> Task:
-    """Returns the task that these tables of an experiment describe. All trainers of this process
-    share one object.
-
-    code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
-    data: where the data are, unless this process has ``--data``. Raises: UserError.
-    """
     with _LOCK:
-        kind = _task_class(table.name, code)
-        return _load(kind, table, partition, seed, code, _told[1] or data)
+        kind = _task_class(plan.task.name, plan.code)
+        return _load(kind, plan.task, plan.partition, plan.seed, plan.code, _told[1] or plan.data)
 
 
 @lru_cache(maxsize=2)

@@ -26,7 +26,7 @@ from fluffle.schemas.tensors import spec
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.by_client import ByClient
 from fluffle.worker.tasks.losses import compile_model, named_accuracy
-from fluffle.worker.tasks.registry import TASKS, task_of, trying
+from fluffle.worker.tasks.registry import TASKS, load_task, trying
 from fluffle.worker.tasks.structure import count_of, mapped, named_leaves
 from fluffle.worker.tasks.task import Examples, StreamedTask, Task, examples_of
 from fluffle.worker.tasks.twin import batch_of
@@ -68,7 +68,7 @@ def check(experiment: Experiment, code: Path | None = None) -> None:
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
     table = experiment.task
-    task = task_of(table, experiment.partition, experiment.experiment.seed, code)
+    task = load_task(Plan.of(experiment, "delta", code=code))
     if experiment.training.engine == "jax":
         trying(task, lambda: _trace(task, experiment))
     elif isinstance(task, ArrayTask):
