@@ -86,10 +86,8 @@ class Intake:
         if not isinstance(message, FromWorker) or message.type != envelope.type:
             raise Unusable("wrong_type")
         if self._experiment.identity == "broker":
-            reason = first_reason(
-                SENDER_CHECKS, message, envelope.user_id, self._experiment.residents
-            )
-            if reason is not None:
+            sites = self._experiment.residents
+            if reason := first_reason(SENDER_CHECKS, message, envelope.user_id, sites):
                 raise Unusable(reason)
         return message
 

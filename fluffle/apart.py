@@ -29,26 +29,15 @@ def apart(
 
     Raises: the function's UserError; ChildProcessError if the process ends without an answer.
     """
+    # JAX must leave the GPU's memory to the run.
+    settings = {FOLDER: str(code.resolve()), "XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
+    call = [function.__module__, function.__name__, *words]
     with tempfile.TemporaryDirectory() as folder:
         result = Path(folder) / "answer"
         done = subprocess.run(
-            [
-                sys.executable,
-                "-P",
-                "-m",
-                __name__,
-                result,
-                function.__module__,
-                function.__name__,
-                *words,
-            ],
+            [sys.executable, "-P", "-m", __name__, result, *call],
             input=experiment.model_dump_json(),
-            # JAX must leave the GPU's memory to the run.
-            env={
-                **os.environ,
-                FOLDER: str(code.resolve()),
-                "XLA_PYTHON_CLIENT_PREALLOCATE": "false",
-            },
+            env=os.environ | settings,
             capture_output=True,
             text=True,
             errors="replace",

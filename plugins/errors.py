@@ -5,8 +5,8 @@ from __future__ import annotations
 import difflib
 import re
 import threading
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 
 
 class OneLine:
@@ -32,6 +32,20 @@ class MayPass(UserError):
     """
 
     exit_code = 75  # EX_TEMPFAIL of sysexits.h
+
+
+@contextmanager
+def needs(extra: str, lack: str) -> Iterator[None]:
+    """Inside this context, a failed import becomes a UserError that names the extra to install.
+
+    lack: the beginning of the text. ``{}`` stands for the module that is missing.
+    """
+    try:
+        yield
+    except ImportError as error:
+        said = f"{lack.format(error.name or 'a package')}: pip install 'fluffle[{extra}]'"
+        is_missing = isinstance(error, ModuleNotFoundError)  # otherwise it is broken, or too old
+        raise UserError(said if is_missing else f"{said} ({error})") from error
 
 
 #: The colour codes in Keras's error messages.

@@ -6,6 +6,7 @@ from fluffle.plugins.errors import UserError as UserError
 from fluffle.plugins.errors import contained as contained
 from fluffle.plugins.errors import describe as describe
 from fluffle.plugins.errors import nearest as nearest
+from fluffle.plugins.errors import needs as needs
 from fluffle.plugins.errors import printable as printable
 
 

@@ -40,7 +40,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.errors import DecodeError, UserError
+from fluffle.schemas.errors import DecodeError, UserError, needs
 from fluffle.schemas.tensors import Spec, Tensors, is_float
 
 Words = NDArray[np.uint32]
@@ -294,10 +294,5 @@ def _private(private: bytes) -> Any:
 
 def _crypto(module: str) -> Any:
     """Returns a module of cryptography, which only secure aggregation needs. Raises: UserError."""
-    try:
+    with needs("secure", "secure_aggregation needs the library cryptography, with HPKE"):
         return import_module(f"cryptography.hazmat.{module}")
-    except ImportError as error:
-        raise UserError(
-            "secure_aggregation needs the library cryptography, with HPKE: pip install "
-            f"'fluffle[secure]' ({error})"
-        ) from error

@@ -41,6 +41,7 @@ from fluffle.aggregator.mechanisms.base import Sensitivity
 from fluffle.aggregator.mechanisms.noise import KEY_BYTES, NoiseSource, from_seed, from_system
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.errors import needs
 
 #: The definition of neighbouring runs, printed with every epsilon.
 ADJACENCY = (
@@ -264,11 +265,7 @@ def epsilon(noise_multiplier: float, delta: float) -> float:
 
 def require_accounting() -> Any:
     """Returns the accounting library. Raises: UserError if it is not installed."""
-    try:
+    with needs("privacy", "[privacy] needs dp-accounting, which is not installed"):
         import dp_accounting
         import dp_accounting.rdp
-    except ImportError as error:
-        raise UserError(
-            "[privacy] needs dp-accounting, which is not installed: pip install 'fluffle[privacy]'"
-        ) from error
     return dp_accounting

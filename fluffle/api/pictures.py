@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fluffle.schemas import UserError
+from fluffle.schemas.errors import needs
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -19,12 +20,10 @@ def plot(folders: Sequence[Path], metric: str | None, by: str) -> Figure:
     """Returns a figure with a metric of these runs as curves. Raises: UserError."""
     if by not in BY:
         raise UserError(f"by={by!r}: choose {', '.join(BY)}")
-    try:
+    with needs("report", "Figures need {}"):
         from fluffle.report.comparison import curve_of, main_curve
         from fluffle.report.curves import one_metric
         from fluffle.report.data import read_runs
-    except ModuleNotFoundError as error:
-        raise _missing(error) from None
     runs = read_runs(folders)
     return one_metric(runs, curve_of(runs, metric) if metric else main_curve(runs), by)
 
@@ -34,13 +33,7 @@ def report(
     names: Sequence[str] = (),
 ) -> Path:  # fmt: skip
     """Write the report and its figures; returns the page's path. Raises: UserError."""
-    try:
+    with needs("report", "Figures need {}"):
         from fluffle.report.page import write_report
-    except ModuleNotFoundError as error:
-        raise _missing(error) from None
     place = out or folders[0] / "report"
     return write_report(folders, place, target=target, price=price, names=names)
-
-
-def _missing(error: ModuleNotFoundError) -> UserError:
-    return UserError(f"Figures need {error.name}: pip install 'fluffle[report]'")

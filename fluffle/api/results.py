@@ -31,6 +31,7 @@ from fluffle.outputs import trying_to
 from fluffle.report.names import check_names, names_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.errors import needs
 from fluffle.settings import differences, not_defaults
 
 if TYPE_CHECKING:
@@ -314,11 +315,9 @@ def _short(name: str, names: Mapping[str, Any]) -> str:
 
 
 def _write_parquet(rows: Sequence[Row], path: Path) -> None:
-    try:
+    with needs("data", "Parquet needs pyarrow"):
         import pyarrow as pa
         from pyarrow import parquet
-    except ModuleNotFoundError:
-        raise UserError("Parquet needs pyarrow: pip install 'fluffle[data]'") from None
     table = {name: [of_one_type(row.get(name)) for row in rows] for name in columns(rows)}
     for name, values in table.items():  # a column has one type, but a setting may have several
         if len({type(v) for v in values if v is not None} - {int, float}) > 1:

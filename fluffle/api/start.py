@@ -21,7 +21,7 @@ from fluffle.run_folders import run_folder
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.errors import OneLine
 from fluffle.worker.tasks.origins import forget_logged
-from fluffle.worker.tasks.registry import data_at
+from fluffle.worker.tasks.registry import data_at, given_data
 
 if TYPE_CHECKING:
     from fluffle.tracking import Tracker
@@ -106,7 +106,7 @@ def run(
             initial=Path(initial) if isinstance(initial, str | Path) else initial,
             trackers=trackers,
         )
-    made = Run(folder, code=resolved.code)
+        made = Run(folder, code=resolved.code, data=given_data())
     if summary["status"] == "stopped":
         raise Stopped(made)
     if summary["status"] == "failed":

@@ -53,9 +53,9 @@ class SweepStopped(OneLine, KeyboardInterrupt):
 class Sweep:
     """The runs of a sweep, finished or not. Each property reads the folder again."""
 
-    def __init__(self, folder: str | Path) -> None:
-        """Raises: UserError if the folder does not contain a sweep."""
-        self.folder = Path(folder)
+    def __init__(self, folder: str | Path, *, data: str | Path | None = None) -> None:
+        """data: as for ``fl.load``. Raises: UserError if the folder does not contain a sweep."""
+        self.folder, self._data = Path(folder), data
         self.plan: SweepPlan = load_plan(self.folder)
 
     @property
@@ -73,7 +73,7 @@ class Sweep:
         for cell in self.plan.cells:
             place = self.folder / cell.folder
             if status_of(place) in DONE:
-                yield Run(place, code=cell.resolved.code)
+                yield Run(place, code=cell.resolved.code, data=self._data)
 
     def __len__(self) -> int:
         """Returns the number of all runs in the plan, finished or not."""
@@ -256,7 +256,7 @@ def sweep(
     folder = Path(out) if out else new_folder(f"sweep-{name}")
     plan = save_plan(plan, folder)
     try_again(folder, plan)
-    made = Sweep(folder)
+    made = Sweep(folder, data=data and Path(data).resolve())
     until = math.inf if seconds is None else time.time() + seconds
     with (
         data_at(None if data is None else Path(data)),

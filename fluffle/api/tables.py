@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from fluffle.aggregator.ledger.view import opened, updates
 from fluffle.history import Row, columns
 from fluffle.logs import are_installed
-from fluffle.schemas import UserError
+from fluffle.schemas.errors import needs
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -59,9 +59,7 @@ def warn_of_missing() -> None:
 
 def frame(rows: Sequence[Row], index: str | None = None) -> pd.DataFrame:
     """Returns these rows as a pandas DataFrame. Raises: UserError if pandas is not installed."""
-    try:
+    with needs("pandas", "Tables need pandas"):
         import pandas as pd
-    except ModuleNotFoundError:
-        raise UserError("Tables need pandas: pip install 'fluffle[pandas]'") from None
     made = pd.DataFrame(list(rows), columns=columns(rows))
     return made if index is None or index not in made else made.set_index(index)

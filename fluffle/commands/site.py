@@ -17,7 +17,7 @@ from filelock import FileLock, Timeout
 
 from fluffle.commands import broker, options
 from fluffle.outputs import may_replace
-from fluffle.schemas.errors import UserError
+from fluffle.schemas.errors import UserError, needs
 from fluffle.site_folder import AUDIT, PASSWORD, POLICY, SITE, Invitation, SiteFolder, write_file
 
 if TYPE_CHECKING:
@@ -235,12 +235,8 @@ def _ask(site: SiteFolder) -> None:
 
 def _keys() -> ModuleType:
     """Returns ``fluffle.site_keys``. Raises: UserError if cryptography is not installed."""
-    try:
+    with needs("secure", "Keys and certificates need cryptography"):
         from fluffle import site_keys
-    except ImportError as error:
-        raise UserError(
-            f"Keys and certificates need cryptography: pip install 'fluffle[secure]' ({error})"
-        ) from None
     return site_keys
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fluffle.commands import options
-from fluffle.schemas.errors import UserError
+from fluffle.schemas.errors import UserError, needs
 
 
 @options.secure
@@ -42,10 +42,8 @@ def watch(
             raise UserError(
                 f"There is no folder {folder}. Pass a run folder, or a folder that contains runs."
             )
-    try:
+    with needs("watch", "The page needs {}"):
         from fluffle.live.server import LiveServer
-    except ModuleNotFoundError as error:
-        raise UserError(f"The page needs {error.name}: pip install 'fluffle[watch]'") from None
     from fluffle.live.runs import Runs
 
     federations = []

@@ -398,6 +398,10 @@ def test_the_model_of_a_run_is_built_with_the_data_of_this_run(tmp_path: Path) -
     assert [run.model.layers[0].scale for run in (a, b, loaded)] == [1 / 4, 1 / 8, 1 / 4]
     exported = export(a.folder, "keras", "last", tmp_path / "a.keras", code=tmp_path)
     assert '"scale": 0.25' in zipfile.ZipFile(exported).read("config.json").decode()
+    # And so has a finished run of an earlier release, whose folder does not name its data
+    (b.folder / "environment.json").unlink()
+    again = fl.run(b.experiment, code=tmp_path, data=tmp_path / "b", out=b.folder, clock="virtual")
+    assert again.model.layers[0].scale == 1 / 8
     # And if the data were moved, the user must say where they are
     moved = (tmp_path / "a").rename(tmp_path / "moved")
     fl.run(task=task, out=tmp_path / "run", versions=1, clock="virtual", progress=False)

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import numpy as np
 
 from fluffle.schemas import UserError
+from fluffle.schemas.errors import needs
 from fluffle.worker.files import check_clients, folders_in, inside
 from fluffle.worker.files.understood import line, numbers_of, passed_over, several
 from fluffle.worker.tasks.client_data import ClientData
@@ -43,10 +44,8 @@ def read_images(
     if color_mode not in ("rgb", "grayscale"):
         raise UserError(f"color_mode={color_mode!r} must be 'rgb' or 'grayscale'")
     _check_size(size)
-    try:
+    with needs("data", "reading images needs Pillow"):
         from fluffle.worker.files.pixels import Pixels
-    except ModuleNotFoundError:
-        raise UserError("reading images needs Pillow: pip install 'fluffle[data]'") from None
     top = Path(folder)
     check_clients([path for path in inside(top) if path.is_dir()])
     clients = folders_in(top) if by_client else [top]

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import printable
+from fluffle.schemas.errors import needs, printable
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import files_in
 from fluffle.worker.files.sheets import Sheet, Wanted, same_name
@@ -174,10 +174,8 @@ def _read(
     files, beside = files_in(path, endings, _PACKED) if path.is_dir() else ([path], [])
     features = wanted.features
     check_declared("columns", 'features=["age", "stay"]', features, path)
-    try:
+    with needs("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.columns import FileTable, check_spelling
-    except ModuleNotFoundError:
-        raise UserError("reading tables needs pyarrow: pip install 'fluffle[data]'") from None
     parts: list[_Part] = []
     copies: list[str] = []
     contents: dict[int, Path] = {}

@@ -15,6 +15,7 @@ from xml.etree import ElementTree
 import pyarrow as pa
 
 from fluffle.schemas import UserError
+from fluffle.schemas.errors import needs
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files.cells import OWN
 from fluffle.worker.files.sheets import Sheet, header
@@ -29,12 +30,8 @@ DIGITS = 10**15
 
 def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | None) -> Sheet:
     """Finds the sheet that has the wanted columns, and returns its table. Raises: UserError."""
-    try:
+    with needs("data", "reading workbooks needs python-calamine"):
         import python_calamine as calamine
-    except ModuleNotFoundError:
-        raise UserError(
-            "reading workbooks needs python-calamine: pip install 'fluffle[data]'"
-        ) from None
     try:
         book = calamine.load_workbook(io.BytesIO(data))
         sheets = [one for one in book.sheets_metadata if str(one.typ).endswith(".WorkSheet")]

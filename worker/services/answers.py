@@ -71,7 +71,7 @@ def make_update(
         worker=account.worker,
         sends=model.plan.sends,
         examples=trained.examples,
-        metrics=finite(metrics),
+        metrics=defined(metrics),
         train_s=trained.seconds,
         slot_s=account.slot_s,
         received_bytes=account.received_bytes,
@@ -100,7 +100,7 @@ def _check_converges(metrics: Mapping[str, float], tensors: Tensors) -> None:
         raise UserError(f"the training diverged ({name} is not finite): {advice}")
 
 
-def finite(metrics: Mapping[str, float]) -> dict[str, float]:
+def defined(metrics: Mapping[str, float]) -> dict[str, float]:
     """Returns the metrics that are defined on these examples."""
     return {name: value for name, value in metrics.items() if math.isfinite(value)}
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from fluffle.schemas import Evaluation, GlobalModel
 from fluffle.schemas.messages import VALIDATION
-from fluffle.worker.services.answers import finite, numbers
+from fluffle.worker.services.answers import defined, numbers
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.training.trained import LocalTrainer, Scope
@@ -40,8 +40,8 @@ def evaluation_of(
     out, and the log names them. Raises: UserError in the same cases as ``numbers``.
     """
     found = numbers(metrics)
-    defined = finite(found)
-    if left_out := sorted(found.keys() - defined.keys()):
+    finite = defined(found)
+    if left_out := sorted(found.keys() - finite.keys()):
         _log.info(
             f"version {model.version}: these metrics were left out, because they are not finite: "
             f"{', '.join(left_out)}"
@@ -50,7 +50,7 @@ def evaluation_of(
         run=model.run,
         version=model.version,
         worker=worker,
-        metrics=defined,
+        metrics=finite,
         examples=examples,
         seconds=seconds,
         diverged=None if all(math.isfinite(found.get(name, 0.0)) for name in _LOSSES) else True,

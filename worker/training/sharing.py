@@ -10,7 +10,6 @@ setting. So runs with a user's own code build new trainers.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import numpy as np
@@ -43,8 +42,7 @@ class Trainers:
     used again.
     """
 
-    def __init__(self, make: Callable[[Plan], LocalTrainer] = make_trainer) -> None:
-        self._make = make
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         #: These lists have only trainers that another run can use. A trainer holds its compiled
         #: code and the examples, so all other trainers must end with their run.
@@ -69,7 +67,7 @@ class Trainers:
                     self.reused += 1
                     self._lent.append(found)
                 return found
-        trainer = self._make(plan)
+        trainer = make_trainer(plan)
         with self._lock:
             self.built += 1
             if _can_adopt(trainer) and trainer not in self._lent:
