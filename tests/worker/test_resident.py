@@ -213,7 +213,13 @@ def test_a_site_is_told_that_its_updates_come_too_late_to_count(
             faster.submit(Envelope.of(update))
             assert faster.wait_model(order(model.headers()), 60)
 
-    slow = ResidentService(Gate(broker.worker("lab-3", 0)), "lab-3", on_model=overtake)
+    def linger(answer: Any) -> None:
+        """The next version arrives before the slower one goes on: it has this very update."""
+        if answer.base_version == 1:
+            assert port.wait_model((answer.run.run_started, answer.run.epoch, 1, 99), 60)
+
+    port = broker.worker("lab-3", 0)
+    slow = ResidentService(Gate(port), "lab-3", on_model=overtake, on_turn=linger)
     thread = threading.Thread(target=slow.run)
     thread.start()
     lead = AggregatorService(

@@ -245,11 +245,12 @@ class ResidentService(Service):
                     result, line = self._train(step)
                     return result
                 case Submit(update):
+                    before = self._newest(run)
                     size = self._submit(turn, update)
                     self._contribution.add(update, size)
                     passed = time.perf_counter() - started
                     _log.info(f"{line}; {human_bytes(size)} sent, {passed:.1f} s in total")
-                    self._tell_if_stale(turn)
+                    self._tell_if_stale(turn, before)
                 case Report(error):
                     self._failed(turn, error, task)
 
@@ -339,11 +340,13 @@ class ResidentService(Service):
         is_known = newest is not None and newest.headers.get("run_id") == run.run_id
         return newest if is_known else None
 
-    def _tell_if_stale(self, turn: Assignment) -> None:
-        """If newer models show that the last update is too old to count, log this problem."""
-        if (newest := self._newest(turn.run)) is None:
+    def _tell_if_stale(self, turn: Assignment, before: Envelope | None) -> None:
+        """Log if the last update is too old to count. before: the newest model before it left."""
+        if before is None or (after := self._newest(turn.run)) is None:
             return
-        limit, newer = newest.headers.get(MAX_STALENESS), order(newest.headers)[2] - turn.version
+        # A version that has arrived since then may contain this very update.
+        newest = max(order(before.headers)[2], order(after.headers)[2] - 1)
+        limit, newer = after.headers.get(MAX_STALENESS), newest - turn.version
         if isinstance(limit, int) and newer > limit:
             self._contribution.too_stale += 1
             _log.warning(
