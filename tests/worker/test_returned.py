@@ -19,6 +19,7 @@ from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
+from tests.worker.sharing import shared
 from tests.worker.test_user_code import WEIGHTS, UsersTrainer
 
 EXPERIMENT = Experiment.model_validate(
@@ -80,6 +81,63 @@ def test_a_training_longer_than_the_brokers_timeout_is_done_once(
     assert outcome == "finished"
     assert set(trainer.trainings.values()) == {1}
     assert LedgerReader(tmp_path).count("updates WHERE turn > 0") == 6
+
+
+class FailsAtFirst(UsersTrainer):
+    """Cannot make the weights of version 0 when it is asked for the first time."""
+
+    asked = 0
+
+    def initial(self) -> Any:
+        self.asked += 1
+        if self.asked == 1:
+            raise ValueError("not yet")
+        return WEIGHTS
+
+
+class LateConfirms:
+    """A port on which the confirm of a failure arrives after the aggregator's reply to it."""
+
+    def __init__(self, port: Any) -> None:
+        self._port, self._replied = port, threading.Event()
+        self._fails = self._has_reply = False
+
+    def submit(self, envelope: Envelope) -> None:
+        self._fails = envelope.type == "client-failed"
+        self._port.submit(envelope)
+        if self._fails:
+            assert self._replied.wait(30)
+
+    def receive_assignment(self, timeout_s: float) -> Delivery | None:
+        if self._has_reply:  # the other slot has dealt with the reply, and asks for more
+            self._replied.set()
+        delivery = self._port.receive_assignment(timeout_s)
+        self._has_reply |= self._fails and delivery is not None
+        return delivery
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._port, name)
+
+
+@pytest.mark.timeout(60)
+def test_a_turn_that_is_issued_again_in_reply_to_its_failure_is_trained(tmp_path: Path) -> None:
+    # Given two slots, one of which fails, and is still sending this failure when the reply arrives
+    broker, trainer = EmbeddedBroker(), FailsAtFirst(None)
+    context = shared(LateConfirms(broker.worker("w", 2)), "w")
+    slots = [Slot(context, lambda plan: trainer) for _ in range(2)]
+    threads = [threading.Thread(target=slot.run, daemon=True) for slot in slots]
+    for thread in threads:
+        thread.start()
+    # When a run is led that never gives up a turn
+    service = AggregatorService(RunContext(EXPERIMENT, tmp_path, run_id="run"), broker.aggregator())
+    try:
+        # Then it ends all the same
+        assert service.run() == "finished"
+    finally:
+        context.shutdown.stop()
+        for thread in threads:
+            thread.join()
+    assert trainer.asked == 2
 
 
 def test_what_is_asked_anew_is_trained_anew() -> None:

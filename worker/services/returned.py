@@ -6,6 +6,8 @@ receipt. A turn is identified by its id and its leader's epoch, and has these st
 
     unknown    -- arrives --------------------> under way
     under way  -- arrives again --------------> under way; the new receipt is kept beside the first
+    under way  -- issued again while its -----> under way; afterwards it is trained again, because
+                  answer is being sent          this may be the leader's reply to a failure
     under way  -- its answer is confirmed ----> answered; all receipts are acked
     under way  -- ends without an answer -----> unknown; all receipts are acked, or none if the
                                                 slot does not ack the turn
@@ -40,6 +42,10 @@ class ReturnedTurns:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._under_way: dict[_Key, list[Delivery]] = {}
+        #: The turns whose answer is being sent, each with the deliveries that issue it again.
+        self._leaving: dict[_Key, list[Delivery]] = {}
+        #: Such deliveries whose earlier turn has ended. Slots take these first.
+        self._again: deque[Delivery] = deque()
         self._answered: deque[_Key] = deque(maxlen=_REMEMBERED)
 
     def begin(self, assignment: Assignment, delivery: Delivery) -> list[Delivery] | None:
@@ -52,12 +58,23 @@ class ReturnedTurns:
         key, came_back = _key(assignment), delivery.delivery_count > 0
         with self._lock:
             if key in self._under_way:
-                self._under_way[key].append(delivery)
+                is_new = key in self._leaving and not came_back
+                (self._leaving if is_new else self._under_way)[key].append(delivery)
                 return []
             if came_back and key in self._answered:
                 return [delivery]
             self._under_way[key] = [delivery]
             return None
+
+    def answering(self, assignment: Assignment) -> None:
+        """Record that the slot now sends the answer to this turn."""
+        with self._lock:
+            self._leaving.setdefault(_key(assignment), [])
+
+    def issued_again(self) -> Delivery | None:
+        """Returns a turn that had to wait for its own earlier answer; None if there is none."""
+        with self._lock:
+            return self._again.popleft() if self._again else None
 
     def end(self, assignment: Assignment, answered: bool) -> list[Delivery]:
         """End a turn that a slot has finished. Returns all deliveries of this turn, which the slot
@@ -69,6 +86,7 @@ class ReturnedTurns:
         with self._lock:
             if answered:
                 self._answered.append(key)
+            self._again += self._leaving.pop(key, [])
             return self._under_way.pop(key, [])
 
 

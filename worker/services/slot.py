@@ -120,7 +120,8 @@ class Slot:
     def run(self) -> None:
         """Take turns until the worker stops."""
         while not self._stop.is_set():
-            delivery = self._port.receive_assignment(_LOOK_UP_S)
+            again = self._worker.returned.issued_again()
+            delivery = again or self._port.receive_assignment(_LOOK_UP_S)
             if delivery is not None:
                 self._take(delivery)
 
@@ -191,6 +192,8 @@ class Slot:
         sent: list[Message] = []
 
         def do(step: steps.Action) -> Any:
+            if isinstance(step, steps.Submit | steps.Report):
+                self._worker.returned.answering(assignment)
             match step:
                 case steps.Initialise(_, plan):
                     with self._span.start("initialise"):
