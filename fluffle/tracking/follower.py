@@ -7,6 +7,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from importlib import import_module
 from pathlib import Path
 
 from fluffle.aggregator.ledger.history import Row, history
@@ -14,9 +15,9 @@ from fluffle.aggregator.ledger.reader import NoRun
 from fluffle.aggregator.ledger.view import CLIENT, opened
 from fluffle.aggregator.service import AggregatorService
 from fluffle.plugins.registry import TRACKER
-from fluffle.schemas import Experiment, UserError
+from fluffle.schemas import Experiment
 from fluffle.schemas.codec import one_line
-from fluffle.schemas.errors import contained
+from fluffle.schemas.errors import contained, needs
 from fluffle.tracking.tracker import About, Point, Tracker
 
 EVERY_S = 3.0
@@ -130,22 +131,11 @@ def trackers(
     others: the names of trackers from installed packages, or ``PATH/FILE.py:Class``.
     """
     found: list[Tracker] = [TRACKER.make(name, code=Path()) for name in others]
-    try:
-        if tensorboard is not None:
-            from fluffle.tracking.tensorboard import TensorBoard
-
-            found.append(TensorBoard(tensorboard))
-        if mlflow is not None:
-            from fluffle.tracking.mlflow import MLflow
-
-            found.append(MLflow(mlflow))
-        if wandb is not None:
-            from fluffle.tracking.wandb import WandB
-
-            found.append(WandB(wandb))
-    except ModuleNotFoundError as error:
-        missing = (error.name or "").split(".")[0]
-        raise UserError(f"{missing} is not installed: pip install 'fluffle[{missing}]'") from None
+    for name, place in {"TensorBoard": tensorboard, "MLflow": mlflow, "WandB": wandb}.items():
+        if place is not None:
+            extra = name.lower()
+            with needs(extra, f"{extra} is not installed"):
+                found.append(getattr(import_module(f"fluffle.tracking.{extra}"), name)(place))
     return found
 
 

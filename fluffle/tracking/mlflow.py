@@ -13,7 +13,9 @@ os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")  # stdou
 
 from mlflow import MlflowClient
 from mlflow.entities import Metric, Param
+from mlflow.exceptions import MlflowException
 
+from fluffle.schemas import UserError
 from fluffle.tracking.tracker import About, Point, scalars
 
 #: MLflow's limits: metrics and parameters in one request, and characters in a parameter's value.
@@ -31,7 +33,11 @@ class MLflow:
     """
 
     def __init__(self, uri: str) -> None:
-        self._client = MlflowClient(tracking_uri=uri)
+        try:
+            self._client = MlflowClient(tracking_uri=uri)
+        except MlflowException as error:
+            said = re.sub(r"//\S+@", "//", str(error))  # the URI may contain a password
+            raise UserError(f"--mlflow: {' '.join(said.split())}") from None
         self._run = ""
         self._last: dict[str, int] = {}
 

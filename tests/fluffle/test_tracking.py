@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from fluffle.broker import Envelope
 from fluffle.commands.app import app
 from fluffle.schemas import Evaluation, UserError
-from fluffle.tracking import Tracker, tracked
+from fluffle.tracking import Tracker, tracked, trackers
 from tests.aggregator.scripted import Federation
 
 Curves = dict[str, list[tuple[int, float]]]
@@ -45,6 +45,12 @@ def mlflow(folder: Path) -> Tracker:
     from fluffle.tracking.mlflow import MLflow
 
     return MLflow(store(folder))
+
+
+def test_a_uri_that_mlflow_cannot_use_is_refused_without_its_password() -> None:
+    pytest.importorskip("mlflow", reason="the extra mlflow is not installed")
+    with pytest.raises(UserError, match=r"--mlflow: .*unsupported URI 'abacus://host/db'"):
+        trackers(None, "abacus://me:secret@host/db")
 
 
 def store(folder: Path) -> str:
@@ -77,7 +83,8 @@ def wandb(folder: Path) -> Tracker:
 def read_wandb(folder: Path, run_id: str) -> Curves:
     curves: Curves = {}
     endings = []
-    for path in sorted(folder.glob(f"wandb/offline-run-*-{run_id}/run-{run_id}.wandb")):
+    # If two offline runs begin in the same second, the second folder's name ends with a number
+    for path in sorted(folder.glob(f"wandb/offline-run-*/run-{run_id}.wandb")):
         summary: dict[str, Any] = {}
         for record in wandb_records(path.read_bytes()):
             kind = record.WhichOneof("record_type")
@@ -95,7 +102,7 @@ def read_wandb(folder: Path, run_id: str) -> Curves:
                 for tag in items.keys() - {"version"}:
                     curves.setdefault(tag, []).append((items["version"], items[tag]))
         endings.append(summary["status"])
-    assert endings == ["stopped", "finished"]  # and a third, where nothing was left to write
+    assert endings == ["stopped", "finished", "finished"]  # the third had nothing left to write
     return curves
 
 
