@@ -6,7 +6,6 @@ import json
 import logging
 import os
 import shutil
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -28,6 +27,7 @@ from fluffle.run_folders import NODE, locked, read_summary
 from fluffle.signals import stopping
 from fluffle.tracking import Tracker, tracked
 from fluffle.worker.services.client_state import MEMORY_BYTES, STATES, ClientStates
+from fluffle.worker.services.worker import thread_of
 from fluffle.worker_group import Processes, Threads, WorkerGroup
 
 if TYPE_CHECKING:
@@ -164,14 +164,7 @@ def _drive(
     for another aggregator.
     """
     failure: list[BaseException] = []
-
-    def lead() -> None:
-        try:
-            job.run()
-        except BaseException as error:
-            failure.append(error)
-
-    thread = threading.Thread(target=lead, name="aggregator", daemon=True)
+    thread = thread_of("aggregator", job.run, failure.append)
     try:
         with stopping(job.stop):
             thread.start()

@@ -15,7 +15,7 @@ from fluffle.worker.services.client_state import STATES, ClientStates
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
-from fluffle.worker.services.worker import WorkerService
+from fluffle.worker.services.worker import WorkerService, thread_of
 from fluffle.worker.training.runtime import ENGINE, configure
 
 #: How long processes may take to stop before they are killed, in seconds.
@@ -31,7 +31,7 @@ class Threads:
         self._evaluates = evaluates
         self._states = states
         self._members: list[tuple[threading.Thread, WorkerService | EvaluatorService]] = []
-        self._error: BaseException | None = None
+        self._errors: list[BaseException] = []
 
     def start(self, run_id: str) -> None:
         """Start the worker, and the evaluator for this run."""
@@ -51,8 +51,9 @@ class Threads:
 
     def check(self) -> None:
         """Raises: UserError, or the error that ended a thread."""
-        if self._error is not None:
-            raise self._error
+        for error in self._errors:
+            if not isinstance(error, Closed):
+                raise error
 
     def stop(self) -> None:
         """Finish the trainings in progress."""
@@ -63,15 +64,7 @@ class Threads:
         self._states.close()
 
     def _add(self, service: WorkerService | EvaluatorService) -> None:
-        def run() -> None:
-            try:
-                service.run()
-            except Closed:
-                pass
-            except BaseException as error:
-                self._error = error
-
-        thread = threading.Thread(target=run, name=type(service).__name__, daemon=True)
+        thread = thread_of(type(service).__name__, service.run, self._errors.append)
         self._members.append((thread, service))
         thread.start()
 

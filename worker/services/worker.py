@@ -27,6 +27,20 @@ from fluffle.worker.services.slot import Slot, SlotContext
 _log = logging.getLogger(__name__)
 
 
+def thread_of(
+    name: str, work: Callable[[], object], failed: Callable[[BaseException], object]
+) -> threading.Thread:
+    """Returns a thread that is not started yet. If ``work`` raises an error, ``failed`` gets it."""
+
+    def run() -> None:
+        try:
+            work()
+        except BaseException as error:
+            failed(error)
+
+    return threading.Thread(target=run, name=name, daemon=True)
+
+
 @contextmanager
 def _in_threads(work: Mapping[str, Callable[[], None]], stop: Callable[[], None]) -> Iterator[None]:
     """Inside this context, each of these functions runs in a thread of its own. If one fails,
@@ -36,17 +50,11 @@ def _in_threads(work: Mapping[str, Callable[[], None]], stop: Callable[[], None]
     """
     errors: list[BaseException] = []
 
-    def run(function: Callable[[], None]) -> None:
-        try:
-            function()
-        except BaseException as error:
-            errors.append(error)
-            stop()
+    def failed(error: BaseException) -> None:
+        errors.append(error)
+        stop()
 
-    threads = [
-        threading.Thread(target=run, args=(function,), name=name, daemon=True)
-        for name, function in work.items()
-    ]
+    threads = [thread_of(name, function, failed) for name, function in work.items()]
     for thread in threads:
         thread.start()
     try:
