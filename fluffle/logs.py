@@ -95,7 +95,7 @@ class Lines(logging.Handler):
     def __init__(self, form: Format) -> None:
         super().__init__()
         self.form = form
-        self.write: Callable[[str], None] = lambda line: _write(sys.stdout, line)
+        self.write: Callable[[str], None] = _to_stdout
         text = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")
         self.setFormatter(Json() if form == "json" else text)
         self._limit = RateLimit()
@@ -241,6 +241,10 @@ def last_line(text: str) -> str:
 def to_stderr(line: str) -> None:
     """Send log lines to stderr, because stdout is for the result."""
     _write(sys.stderr, line)
+
+
+def _to_stdout(line: str) -> None:
+    _write(sys.stdout, line)
 
 
 def _write(file: TextIO, line: str) -> None:

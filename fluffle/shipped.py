@@ -37,14 +37,25 @@ def load_source(
     """Read the experiment that a command names, as in ``read_source``. Returns the experiment, and
     the folder of its Python files. Raises: UserError.
     """
+    document, code = changed_source(given, settings, environment)
+    return experiment_of(document, code if given.is_file() else Path(), str(given)), code
+
+
+def changed_source(
+    given: Path, settings: Iterable[str], environment: Mapping[str, str]
+) -> tuple[dict[str, Any], Path]:
+    """Like ``read_source``, but the tables have the user's settings. Raises: UserError."""
     document, code = read_source(given)
-    folder = code if given.is_file() else Path()
-    return experiment_of(changed(document, settings, environment), folder, str(given)), code
+    if with_folder(given):  # a task on the command line counts more than an environment variable
+        settings = [f"task.name={given.name}", *settings]
+    return changed(document, settings, environment), code
 
 
 def read_source(given: Path, here: Path = Path()) -> tuple[dict[str, Any], Path]:
     """Returns the tables of a file, of a built-in experiment or of ``FILE.py:Class``, and the
-    folder of their Python files. here: that folder for a built-in experiment. Raises: UserError.
+    folder of their Python files. Raises: UserError.
+
+    here: the folder of the Python files if the experiment is built in.
     """
     if of_task := with_folder(given):
         return {"task": {"name": of_task[0]}}, of_task[1]

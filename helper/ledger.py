@@ -89,6 +89,10 @@ class HelperLedger:
         """Returns the id of each unmasked update, with the hash of the list that contained it."""
         return dict(self._db.execute("SELECT update_id, digest FROM unmasked"))
 
+    def answered(self) -> int:
+        """Returns how many different lists of updates the helper has agreed to unmask."""
+        return int(self._db.execute("SELECT COUNT(*) FROM sets").fetchone()[0])
+
     def close(self) -> None:
         """Close the ledger. May be called twice."""
         self._db.close()

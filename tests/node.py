@@ -6,7 +6,7 @@ import subprocess
 from functools import cached_property
 
 from fluffle.broker.admin import node
-from tests.rabbitmqctl import Rabbitmqctl
+from tests.rabbitmqctl import Rabbitmqctl, archive_of
 
 #: A server loads a thousand modules when it starts, and looks for each in a hundred folders, one
 #: after the other. These applications have most of the modules, so their folders come first.
@@ -27,6 +27,8 @@ class Node(node.Node):
 
     def ctl(self, *arguments: str) -> str:
         """Run ``rabbitmqctl``; returns its output."""
+        if not archive_of(self._scripts).exists():
+            return super().ctl(*arguments)
         return self._commands(*arguments)
 
     def sh(self, script: str) -> subprocess.CompletedProcess[str]:

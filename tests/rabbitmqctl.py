@@ -61,13 +61,18 @@ _ERLANG = (
 )
 
 
+def archive_of(scripts: Path) -> Path:
+    """The archive with RabbitMQ's commands. It is missing if the scripts are only wrappers."""
+    return (scripts / "rabbitmqctl").resolve().parents[1] / "escript" / "rabbitmqctl"
+
+
 class Rabbitmqctl:
     """The commands of one node."""
 
     def __init__(self, scripts: Path, environment: Mapping[str, str], folder: Path) -> None:
         """folder: of its own; it gets RabbitMQ's code, and a program ``rabbitmqctl`` for a PATH."""
         real = (scripts / "rabbitmqctl").resolve().parent
-        with zipfile.ZipFile(real.parent / "escript" / "rabbitmqctl") as archive:
+        with zipfile.ZipFile(archive_of(scripts)) as archive:
             archive.extractall(folder / "code")
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _START, real, folder / "code", _ERLANG],

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from prometheus_client import CollectorRegistry
 
@@ -22,11 +22,6 @@ from fluffle.metrics import new_registry, tell_service
 from fluffle.probes import Readiness, served
 from fluffle.schemas.errors import UserError, printable
 from fluffle.signals import end_with, stopping
-
-if TYPE_CHECKING:
-    from fluffle.helper.service import HelperService
-    from fluffle.worker.services.shutdown import Service
-    from fluffle.worker.services.worker import Fleet
 
 _log = logging.getLogger(__name__)
 
@@ -89,7 +84,19 @@ def wait_for_signal(outcome: str) -> None:
             pass
 
 
-def serve(service: Service | Fleet | HelperService, close: Callable[[], None], parent: int) -> None:
+class Runnable(Protocol):
+    """A service that works until it is stopped."""
+
+    def run(self) -> None:
+        """Do the service's work until it ends. Raises: UserError."""
+        ...
+
+    def stop(self) -> None:
+        """Stop soon. Any thread may call this method."""
+        ...
+
+
+def serve(service: Runnable, close: Callable[[], None], parent: int) -> None:
     """Run the service until the run ends, a signal arrives, or the process with the id ``parent``
     ends. If ``parent`` is 0, the service does not watch a process.
     """

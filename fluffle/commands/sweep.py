@@ -15,11 +15,11 @@ import typer
 
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
-from fluffle.experiment_file import changed, read_document, value_of
+from fluffle.experiment_file import read_document, value_of
 from fluffle.invocation import to_paste
 from fluffle.schemas.errors import UserError
 from fluffle.schemas.toml_text import from_toml
-from fluffle.shipped import read_source
+from fluffle.shipped import changed_source
 
 if TYPE_CHECKING:
     from fluffle.api.halving import Halving
@@ -87,8 +87,7 @@ def sweep(
     from fluffle.logs import to_stderr, written_by
 
     context.with_resource(written_by(to_stderr))
-    document, code = read_source(file)
-    document = changed(document, settings or [], os.environ)
+    document, code = changed_source(file, settings or [], os.environ)
     tried: list[tuple[str, Sequence[Any] | Range]] = [*map(grid_values, grid or [])]
     tried += map(range_of, ranges or [])
     if ranges and random is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -18,7 +17,7 @@ from fluffle.plugins.registry import TRACKER
 from fluffle.schemas import Experiment
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.errors import contained, needs
-from fluffle.tracking.tracker import About, Point, Tracker
+from fluffle.tracking.tracker import About, Point, Tracker, without_credentials
 
 EVERY_S = 3.0
 #: During the run, only evaluations of this many newest versions are read. Late evaluations of older
@@ -27,7 +26,6 @@ _LOOK_BACK = 1000
 #: How long the end of a run waits for a tracker, in seconds.
 LEAVE_S = 60.0
 _log = logging.getLogger(__name__)
-_CREDENTIALS = re.compile(r"//[^/@\s]+@")
 #: Columns with facts about the run, and columns that are not measurements.
 _OF_RUN = ("time_s", "updates_total", "staleness_mean", "bytes_up", "bytes_down")
 _NO_POINTS = ("version", "made_at", "closed_by", "examples", "updates", "evaluated_examples")
@@ -91,7 +89,7 @@ class Follower:
             action()
         except BaseException as error:
             contained(error)
-            text = f"{self._name}: {_CREDENTIALS.sub('//', one_line(str(error) or repr(error)))}"
+            text = f"{self._name}: {one_line(without_credentials(str(error) or repr(error)))}"
             if text != self._troubled:
                 _log.warning("%s; trying again", text)
             self._troubled = text

@@ -16,7 +16,7 @@ from mlflow.entities import Metric, Param
 from mlflow.exceptions import MlflowException
 
 from fluffle.schemas import UserError
-from fluffle.tracking.tracker import About, Point, scalars
+from fluffle.tracking.tracker import About, Point, scalars, without_credentials
 
 #: MLflow's limits: metrics and parameters in one request, and characters in a parameter's value.
 _METRICS, _PARAMETERS, _LENGTH = 1000, 100, 500
@@ -36,7 +36,7 @@ class MLflow:
         try:
             self._client = MlflowClient(tracking_uri=uri)
         except MlflowException as error:
-            said = re.sub(r"//\S+@", "//", str(error))  # the URI may contain a password
+            said = without_credentials(str(error))
             raise UserError(f"--mlflow: {' '.join(said.split())}") from None
         self._run = ""
         self._last: dict[str, int] = {}

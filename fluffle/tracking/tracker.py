@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -55,6 +56,11 @@ class Tracker(Protocol):
         ``status`` is "running".
         """
         ...
+
+
+def without_credentials(text: str) -> str:
+    """Returns the text of a tool's error without the users and passwords in its URLs."""
+    return re.sub(r"//\S+@", "//", text)
 
 
 def scalars(experiment: Experiment) -> dict[str, Any]:

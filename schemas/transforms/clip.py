@@ -25,8 +25,7 @@ class Clip(OwnStep):
         """Scale the update down: values <- values * min(1, norm / |values|_2). Raises: UserError if
         the update's length is not finite.
         """
-        trained = (array for name, array in tensors.items() if is_trainable(name))
-        length = math.sqrt(sum(float(np.sum(np.square(a, dtype=np.float64))) for a in trained))
+        length = math.sqrt(sum(_square(a) for name, a in tensors.items() if is_trainable(name)))
         if not math.isfinite(length):  # scaling would turn infinity into NaN
             raise UserError("the update has values that are not finite: the training diverged")
         if length <= self.norm:
@@ -51,3 +50,7 @@ class Noise(OwnStep):
             return (array.astype(np.float64) + noise).astype(array.dtype)
 
         return changed(tensors, noisy)
+
+
+def _square(array: Array) -> float:
+    return float(np.sum(np.square(array, dtype=np.float64)))

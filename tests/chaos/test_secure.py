@@ -94,7 +94,7 @@ def holds(steps: list[Step]) -> None:
             assert set(sets) == set(counted)
             assert len({(counted[i], sets[i]) for i in counted}) == 2
             # Not even one that nothing came of
-            assert remembered._db.execute("SELECT COUNT(*) FROM sets").fetchone() == (2,)
+            assert remembered.answered() == 2
 
 
 @given(SCHEDULES)

@@ -69,6 +69,13 @@ def test_a_command_finds_the_files_for_an_experiment_of_ours_in_the_current_fold
     assert code == Path()
 
 
+def test_a_task_on_the_command_line_counts_more_than_an_environment_variable() -> None:
+    environment = {"FLUFFLE_TASK__NAME": "digits-lr", "FLUFFLE_TASK__CLIENTS": "7"}
+    experiment, code = load_source(Path("tasks/mine.py:Mine"), [], environment)
+    assert (experiment.task.name, experiment.task.clients) == ("mine.py:Mine", 7)
+    assert code == Path("tasks")
+
+
 def test_code_for_an_experiment_of_ours_is_beside_the_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,8 +54,12 @@ class TensorCache:
         with self._lock:
             _, kept = self._known.setdefault(tuple(map(id, arrays)), (arrays, tensors))
             if kept is tensors:
-                self.kept_bytes += sum(array.nbytes for array in arrays)
+                self.kept_bytes += _size(arrays)
             while self.kept_bytes > self._limit and len(self._known) > 1:
                 _, (old, _) = self._known.popitem(last=False)
-                self.kept_bytes -= sum(array.nbytes for array in old)
+                self.kept_bytes -= _size(old)
         return kept
+
+
+def _size(arrays: list[Array]) -> int:
+    return sum(array.nbytes for array in arrays)
