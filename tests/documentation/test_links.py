@@ -1,4 +1,4 @@
-"""Relative links and anchors of README and docs/ lead somewhere."""
+"""Relative links and anchors of README, docs/ and benchmarks/ lead somewhere."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from tests.docs import MADE, ROOT, TRANSLATED, pages, text_of, without_blocks
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _HEADING = re.compile(r"^#+ (.*?)(?: \{ #(.+?) \})?$", re.M)
 _MARKED = re.compile(r"\{ #(\S+?) \}")
+BENCHMARKS = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("benchmarks/**/*.md"))
 
 
 def anchors(page: str) -> set[str]:
@@ -23,7 +24,7 @@ def anchors(page: str) -> set[str]:
     return {*slugs, *_MARKED.findall(text)}
 
 
-@pytest.mark.parametrize("page", [*pages(), *TRANSLATED, *MADE])
+@pytest.mark.parametrize("page", [*pages(), *TRANSLATED, *MADE, *BENCHMARKS])
 def test_every_relative_link_and_anchor_resolves(page: str) -> None:
     for link in _LINK.findall(without_blocks(page)):
         if re.match(r"\w+:", link):
