@@ -21,6 +21,8 @@ ENGINE ?= tensorflow
 # For `make test-brokers`: versions of RabbitMQ, and test suites. Default: all.
 VERSIONS ?=
 SUITES ?=
+# For `make bench`: folders in benchmarks/. docs/measured.md lists the others.
+BENCHMARKS ?= stragglers fedbuff trainer simulation pipeline start standby load
 
 # With this variable, each of the tests' thousand processes would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -88,8 +90,8 @@ fuzz-live: $(VENV)/dev.stamp ## Send 10,000 harmful messages to a run on RabbitM
 format: $(VENV)/dev.stamp ## Format the code
 	@$(BIN)/ruff check --fix-only -q . && $(BIN)/ruff format .
 
-bench: $(VENV)/dev.stamp broker ## Repeat all measurements in benchmarks/ (more than an hour)
-	@for script in benchmarks/*/measure.py; do echo "== $$script"; $(BIN)/python $$script || exit 1; done
+bench: $(VENV)/dev.stamp broker ## Measure README's figures, speed and memory (about an hour; BENCHMARKS=trainer: only this one)
+	@for script in $(BENCHMARKS:%=benchmarks/%/measure.py); do echo "== $$script"; $(BIN)/python $$script || exit 1; done
 
 bench-peers: $(VENV)/dev.stamp ## Compare Fluffle's simulation with other programs (a quarter of an hour; downloads 7 GB)
 	@$(BIN)/python benchmarks/peers/measure.py $(ARGS)
