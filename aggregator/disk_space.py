@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
+from fluffle.base.sizes import human_bytes
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.sizes import human_bytes
 from fluffle.schemas.tensors import Spec
 
 #: The approximate size of a message without its tensors.

@@ -10,12 +10,12 @@ models, too.
 from __future__ import annotations
 
 from fluffle.aggregator.coordinator.admission import SENDER_CHECKS, first_reason
+from fluffle.base.memory import memory
+from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.schemas import DecodeError, Experiment
 from fluffle.schemas.codec import MAX_BODY_BYTES
-from fluffle.schemas.memory import memory
 from fluffle.schemas.messages import FromWorker
-from fluffle.schemas.sizes import MIB, human_bytes
 
 #: The largest number of unacked updates, and the most bytes that updates may need in memory.
 MAX_PREFETCH = 64

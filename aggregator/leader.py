@@ -40,15 +40,15 @@ from fluffle.aggregator.coordinator.effects import (
 )
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.disk_space import room_for_updates
-from fluffle.aggregator.glimpses import Glimpses
 from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.observer import Observer
-from fluffle.aggregator.presence import Presence
-from fluffle.aggregator.progress import Progress
+from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.observers.presence import Presence
+from fluffle.aggregator.observers.progress import Progress
+from fluffle.aggregator.observers.status import Glimpses
+from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
-from fluffle.aggregator.turn_traces import TurnTraces
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.schemas import (
     ClientUpdate,

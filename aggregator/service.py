@@ -14,12 +14,12 @@ from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.disk import cannot_write
 from fluffle.aggregator.ledger.privacy import INITIAL_CAVEAT, noise_of, require_accounting
 from fluffle.aggregator.ledger.record import write_record
-from fluffle.aggregator.ledger.replica import Replica
 from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
-from fluffle.aggregator.observer import Observer
-from fluffle.aggregator.presence import Presence
+from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.observers.presence import Presence
+from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.selections.registry import make_selection
 from fluffle.aggregator.strategies.base import asks_of

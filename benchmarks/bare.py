@@ -14,8 +14,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from fluffle.worker.training.runtime import configure
-from fluffle.worker.training.trained import Job
+from fluffle.worker.engines.runtime import configure
+from fluffle.worker.training.interface import Job
 
 #: Receives the number of a thread, and how many updates this thread must make.
 Loop = Callable[[int, int], None]
@@ -25,7 +25,7 @@ def main() -> None:
     file, threads, updates = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
     lanes = int(sys.argv[4]) if len(sys.argv) > 4 else 0
     configure(threads, "jax" if lanes else "tensorflow")
-    from fluffle.experiment_file import load_experiment
+    from fluffle.config.experiment_file import load_experiment
     from fluffle.schemas import Plan
 
     told = ["training.engine=jax", f"training.lanes={lanes}"] if lanes else []
@@ -45,7 +45,7 @@ def main() -> None:
 
 def on_tensorflow(plan, threads: int) -> Loop:  # type: ignore[no-untyped-def]
     """Measure TensorFlow, with one trainer for each thread."""
-    from fluffle.worker.training.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import Trainer
 
     trainers = [Trainer(plan) for _ in range(threads)]
     weights = trainers[0].initial()
@@ -61,7 +61,7 @@ def on_tensorflow(plan, threads: int) -> Loop:  # type: ignore[no-untyped-def]
 
 def on_jax(plan, threads: int) -> Loop:  # type: ignore[no-untyped-def]
     """Measure JAX, with one trainer that all threads share."""
-    from fluffle.worker.training.lanes.trainer import JaxTrainer
+    from fluffle.worker.engines.jax.trainer import JaxTrainer
 
     trainer = JaxTrainer(plan)
     weights, lanes = trainer.initial(), trainer.lanes

@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker.errors import Closed, LeadershipLost, MessageTooLarge
 from fluffle.broker.memory_queues import Newest, Order, WorkQueue
 from fluffle.broker.topology import DELIVERY_LIMIT, EVENTS_MAX_LENGTH, EVENTS_TTL_S
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.codec import MAX_BODY_BYTES
-from fluffle.schemas.sizes import MIB, human_bytes
 
 T = TypeVar("T")
 

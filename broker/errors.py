@@ -2,7 +2,7 @@
 for the last two classes of this module.
 """
 
-from fluffle.schemas.errors import MayPass, UserError
+from fluffle.base.errors import MayPass, UserError
 
 
 class BrokerUnreachable(UserError):

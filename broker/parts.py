@@ -62,11 +62,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from fluffle.base.sizes import MIB
 from fluffle.broker.errors import CannotKeep
 from fluffle.broker.transport import Envelope
 from fluffle.schemas import Message
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
-from fluffle.schemas.sizes import MIB
 
 #: The size of a part, if the broker accepts it.
 PART_BYTES = 4 * MIB

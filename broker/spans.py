@@ -26,9 +26,9 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from fluffle.base.errors import UserError
 from fluffle.broker.tracing import NOTHING, SENT_US, TRACEPARENT, Span, Tracing
 from fluffle.schemas.codec import one_line
-from fluffle.schemas.errors import UserError
 
 _log = logging.getLogger(__name__)
 _W3C = TraceContextTextMapPropagator()

@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fluffle.schemas.errors import UserError, printable
-from fluffle.schemas.sizes import MIB
+from fluffle.base.errors import UserError, printable
+from fluffle.base.sizes import MIB
 
 #: How often a message may return to its queue. After that, the broker dead-letters it.
 DELIVERY_LIMIT = 20

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-from fluffle.schemas.errors import UserError, printable
+from fluffle.base.errors import UserError, printable
 
 TRACEPARENT = "traceparent"
 SENT_US = "trace_sent_us"

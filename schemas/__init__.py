@@ -1,7 +1,8 @@
 """Schemas of messages and of the experiment file, and the codec. No I/O."""
 
+from fluffle.base.errors import MayPass, UserError
 from fluffle.schemas.codec import SCHEMA_VERSION, decode, encode, encoded_size
-from fluffle.schemas.errors import DecodeError, MayPass, NewerSchema, UserError
+from fluffle.schemas.errors import DecodeError, NewerSchema
 from fluffle.schemas.experiment import Experiment
 from fluffle.schemas.messages import (
     Assignment,

@@ -28,10 +28,10 @@ import msgpack
 import numpy as np
 from pydantic import ValidationError
 
+from fluffle.base.sizes import MIB
 from fluffle.schemas import formats
 from fluffle.schemas.errors import DecodeError, NewerSchema
 from fluffle.schemas.messages import TYPES, Message
-from fluffle.schemas.sizes import MIB
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
 
 #: The schema version of the messages that this release sends.

@@ -1,9 +1,9 @@
 """Device tables in messages: rows of numbers as text, separated by ``;``.
 
 The tables are text, because lists in messages must be short. The text has the table itself and not
-the path of its file, because other machines do not have this file. ``fluffle.device_files`` reads
-the CSV files of an experiment. This module checks the tables at the sender and at the receiver.
-Ledgers of release 26beb61 have the paths of these files instead of the tables.
+the path of its file, because other machines do not have this file. ``fluffle.config.device_files``
+reads the CSV files of an experiment. This module checks the tables at the sender and at the
+receiver. Ledgers of release 26beb61 have the paths of these files instead of the tables.
 """
 
 from __future__ import annotations

@@ -1,13 +1,4 @@
-"""Errors of messages, and the errors that all parts of Fluffle share."""
-
-from fluffle.plugins.errors import MayPass as MayPass
-from fluffle.plugins.errors import OneLine as OneLine
-from fluffle.plugins.errors import UserError as UserError
-from fluffle.plugins.errors import contained as contained
-from fluffle.plugins.errors import describe as describe
-from fluffle.plugins.errors import nearest as nearest
-from fluffle.plugins.errors import needs as needs
-from fluffle.plugins.errors import printable as printable
+"""Errors of messages."""
 
 
 class DecodeError(ValueError):

@@ -40,7 +40,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.errors import DecodeError, UserError, needs
+from fluffle.base.errors import UserError, needs
+from fluffle.schemas.errors import DecodeError
 from fluffle.schemas.tensors import Spec, Tensors, is_float
 
 Words = NDArray[np.uint32]

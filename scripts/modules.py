@@ -9,8 +9,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-#: The order in which data pass through the rooms. No room (top folder) needs a later room.
-ROOMS = ("plugins", "schemas", "broker", "aggregator", "worker", "helper", "simulation", "fluffle")
+ROOMS = ("schemas", "broker", "aggregator", "worker", "src/fluffle")
 LONGEST = 150
 HEAD = """# Every module
 

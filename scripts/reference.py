@@ -15,7 +15,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 import typer
 
 from fluffle.commands.app import app
-from fluffle.reference import Key, options, sections, text_of
+from fluffle.config.keys import Key, options, sections, text_of
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 _OF_KEYS = """\

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 import pytest
 from hypothesis import settings
 
+from fluffle.base.errors import UserError
 from fluffle.broker.admin.node import find_server
-from fluffle.schemas.errors import UserError
-from fluffle.worker.training.lean_import import lean
+from fluffle.worker.engines.lean_import import lean
 from tests import command_tree  # noqa: F401
 from tests.node import Node
 
@@ -104,6 +104,16 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 def thorough(pytestconfig: pytest.Config) -> bool:
     """Whether thorough tests run too. A test may then try more cases."""
     return _with_thorough(pytestconfig)
+
+
+@pytest.fixture
+def few(monkeypatch: pytest.MonkeyPatch, thorough: bool) -> None:
+    """Reports have two figures, or all in thorough tests: each takes long to draw."""
+    if not thorough:
+        from fluffle.results.report import figures
+
+        two = [picture for picture in figures.PICTURES if picture.name in ("timeline", "staleness")]
+        monkeypatch.setattr("fluffle.results.report.page.PICTURES", two)
 
 
 class Container:

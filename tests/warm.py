@@ -5,7 +5,7 @@ from importlib import import_module
 
 import typer.main
 
-from fluffle.worker.training.lean_import import lean
+from fluffle.worker.engines.lean_import import lean
 from tests import command_tree  # noqa: F401
 
 # Set the same variables as configure(), which itself would start TensorFlow and prevent forking.
@@ -17,6 +17,6 @@ with lean():
 # Build the models of all tables in advance, which takes a third of a second.
 import_module("fluffle.schemas").Experiment()
 
-for name in ("commands.app", "running", "worker_group", "aggregator.service", "simulation.virtual"):
+for name in ("commands.app", "runner.services", "aggregator.service", "simulation.virtual"):
     import_module(f"fluffle.{name}")
 typer.main.get_command(import_module("fluffle.commands.app").app)

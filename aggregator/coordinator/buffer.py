@@ -25,9 +25,9 @@ from fluffle.aggregator.strategies.base import (
 )
 from fluffle.aggregator.strategies.masked import Masked
 from fluffle.aggregator.triggers.base import Held
+from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.masking import Member, Words
-from fluffle.schemas.sizes import MIB
 from fluffle.schemas.tensors import DTYPES, Spec
 
 #: How many bytes of updates are summed in one call.

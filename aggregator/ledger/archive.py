@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from fluffle.aggregator.ledger.disk import writing
+from fluffle.base.durable import sync, sync_folder
+from fluffle.base.sizes import MIB
 from fluffle.schemas.codec import Buffer
-from fluffle.schemas.durable import sync, sync_folder
-from fluffle.schemas.sizes import MIB
 
 #: The folder of the segments in a run folder.
 UPDATES = "updates"

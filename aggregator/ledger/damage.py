@@ -19,8 +19,8 @@ from pydantic import ValidationError
 
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader, UnknownExperiment
 from fluffle.aggregator.ledger.schema import migrate
+from fluffle.base.errors import describe
 from fluffle.schemas import DecodeError, Experiment, UserError
-from fluffle.schemas.errors import describe
 
 T = TypeVar("T")
 

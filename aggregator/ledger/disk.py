@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from fluffle.base.durable import make_folders
 from fluffle.schemas import UserError
-from fluffle.schemas.durable import make_folders
 
 #: The disk is full, a quota is used up, or the file reached the largest allowed size.
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)

@@ -40,8 +40,8 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.mechanisms.base import Sensitivity
 from fluffle.aggregator.mechanisms.noise import KEY_BYTES, NoiseSource, from_seed, from_system
 from fluffle.aggregator.mechanisms.registry import column_of
+from fluffle.base.errors import needs
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.errors import needs
 
 #: The definition of neighbouring runs, printed with every epsilon.
 ADJACENCY = (

@@ -21,10 +21,10 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.base.durable import replace_file
+from fluffle.base.toml_text import to_toml
 from fluffle.schemas import Experiment
 from fluffle.schemas.device_tables import HARDWARE_COLUMNS, TRACE_COLUMNS, rows_of
-from fluffle.schemas.durable import replace_file
-from fluffle.schemas.toml_text import to_toml
 
 EXPERIMENT, ENVIRONMENT = "experiment.toml", "environment.json"
 #: The keys of [devices] that name a table's file. Each key has two values: the file in the run

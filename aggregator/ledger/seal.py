@@ -23,7 +23,7 @@ from pathlib import Path
 
 from fluffle.aggregator.ledger.reader import DamagedLedger
 from fluffle.aggregator.ledger.wal import LogState, examine_log
-from fluffle.schemas.durable import replace_file, sync_folder
+from fluffle.base.durable import replace_file, sync_folder
 
 SEAL = "ledger.sha256"
 

@@ -12,10 +12,10 @@ from functools import partial
 from pathlib import Path
 
 from fluffle.aggregator.ledger.disk import cannot_write, writing
+from fluffle.base.durable import sync, sync_folder
+from fluffle.base.sizes import MIB
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.codec import Buffer, packed, unpack
-from fluffle.schemas.durable import sync, sync_folder
-from fluffle.schemas.sizes import MIB
 
 #: The folder of these files in a run folder.
 WEIGHTS = "weights"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluffle.schemas.errors import UserError
+from fluffle.base.errors import UserError
 
 if TYPE_CHECKING:
     from fluffle.schemas import Experiment

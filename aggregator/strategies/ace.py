@@ -22,8 +22,8 @@ from typing import Annotated, ClassVar, Literal
 from fluffle.aggregator.strategies.base import Parameters
 from fluffle.aggregator.strategies.ca2fl import Ca2fl
 from fluffle.aggregator.strategies.optimizers import Sgd
+from fluffle.base.sizes import MB
 from fluffle.schemas import Experiment
-from fluffle.schemas.sizes import MB
 from fluffle.schemas.table import MayChange, Positive
 
 

@@ -39,8 +39,8 @@ from fluffle.aggregator.strategies.operations import (
 )
 from fluffle.aggregator.strategies.optimizers import OptimizerParameters
 from fluffle.aggregator.strategies.staleness import Staleness, constant
+from fluffle.base.sizes import MB, human_bytes
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
-from fluffle.schemas.sizes import MB, human_bytes
 from fluffle.schemas.table import MayChange, Positive
 
 _MEAN, _CACHE, _NEW = "server/h/", "cache/", "buffer/new_"

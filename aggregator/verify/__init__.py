@@ -10,7 +10,7 @@ from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader
 from fluffle.aggregator.ledger.seal import changed
 from fluffle.aggregator.verify import checks, files
 from fluffle.aggregator.verify.replay import Replayed, replay
-from fluffle.schemas.errors import describe
+from fluffle.base.errors import describe
 
 __all__ = ["CHECKS", "Replayed", "replay", "verify"]
 

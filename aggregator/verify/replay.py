@@ -30,8 +30,8 @@ from fluffle.aggregator.strategies.base import (
 )
 from fluffle.aggregator.strategies.custom import CODE
 from fluffle.aggregator.strategies.registry import make_strategy, protected
+from fluffle.base.sizes import human_bytes
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, Tensors, UserError, decode
-from fluffle.schemas.sizes import human_bytes
 from fluffle.schemas.tensors import Array, spec, tensors_sha256
 
 #: The largest allowed difference on another machine, relative to the tensor's largest value.

@@ -27,11 +27,11 @@ import numpy as np
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
-from fluffle.experiment_file import load_experiment
+from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment
 from fluffle.simulation.virtual import VirtualRun
-from fluffle.worker.training.runtime import configure
-from fluffle.worker.training.trained import Job, Trained
+from fluffle.worker.engines.runtime import configure
+from fluffle.worker.training.interface import Job, Trained
 
 ROOT = Path(__file__).parents[2]
 SHAPES = {

@@ -21,8 +21,8 @@ import numpy as np
 from fluffle import Examples, Task
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.training.runtime import configure
-from fluffle.worker.training.trained import Job
+from fluffle.worker.engines.runtime import configure
+from fluffle.worker.training.interface import Job
 
 #: As in experiments/small-clients.toml: clients with sixty images, in batches of ten.
 SMALL = {"epochs": 1, "batch_size": 10, "optimizer": "sgd", "learning_rate": 0.1}
@@ -107,7 +107,7 @@ def bare(plan: Plan, clients: int, seconds: float, profile: Path | None = None) 
     """
     import jax
 
-    from fluffle.worker.training.lanes.trainer import JaxTrainer
+    from fluffle.worker.engines.jax.trainer import JaxTrainer
 
     trainer = JaxTrainer(plan)
     base, lanes, turn = trainer.initial(), trainer.lanes, 0
@@ -138,9 +138,9 @@ def simulated(told: Experiment) -> float | str:
     try:
         from fluffle.aggregator.ledger.writer import Ledger
         from fluffle.aggregator.run_context import RunContext
-        from fluffle.display import Display
-        from fluffle.placement import Placement
-        from fluffle.running import run_here
+        from fluffle.monitor.display import Display
+        from fluffle.runner.placement import Placement
+        from fluffle.runner.services import run_here
     except ImportError as error:
         return f"left out: {error}"
     with tempfile.TemporaryDirectory() as folder, Display("gpu", quiet=True) as display:

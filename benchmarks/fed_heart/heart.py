@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fluffle import Examples, Selection
-from fluffle.worker.tasks.stored import HeartLr, standardised
+from fluffle.worker.tasks.builtin import HeartLr, standardised
 
 
 class Flamby(HeartLr):

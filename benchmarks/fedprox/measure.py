@@ -194,7 +194,7 @@ def all_jobs(seeds: int) -> Iterator[Job]:
 
 def measure_all(jobs: list[Job], out: Path, resume: bool, processes: int) -> list[Row]:
     """Run all jobs. Each row is written to ``out`` as soon as it is known."""
-    from fluffle.worker.training.runtime import configure
+    from fluffle.worker.engines.runtime import configure
 
     rows: list[Row] = json.loads(out.read_text()) if resume and out.exists() else []
     known = {job_of(row) for row in rows}

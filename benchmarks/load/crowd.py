@@ -13,14 +13,14 @@ import sys
 import threading
 from pathlib import Path
 
+from fluffle.base.logs import installed
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.logs import installed
+from fluffle.worker.engines.runtime import configure
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.journal import Journal
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
 from fluffle.worker.services.worker import WorkerService
-from fluffle.worker.training.runtime import configure
 
 #: How long to wait until all workers have connected, in seconds. A busy machine needs this long.
 _CONNECT_S = 300.0

@@ -14,7 +14,7 @@ from fluffle import ArrayTask
 from fluffle.aggregator.run_context import RunContext
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.training.trained import Job
+from fluffle.worker.training.interface import Job
 
 #: The 784-128-10 network: 101,770 parameters.
 SHAPES = {"hidden": (784, 128), "hidden_bias": (128,), "out": (128, 10), "out_bias": (10,)}
@@ -66,7 +66,7 @@ def of_trainer(updates: int) -> list[float]:
     """Returns the CPU seconds that the trainer needs for each update, without the task's own
     code.
     """
-    from fluffle.worker.training.arrays import ArrayTrainer
+    from fluffle.worker.engines.arrays import ArrayTrainer
 
     trainer = ArrayTrainer(Plan.of(experiment(1), "delta"))
     base, seconds = trainer.initial(), []

@@ -82,7 +82,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    from fluffle.worker.training.runtime import configure
+    from fluffle.worker.engines.runtime import configure
 
     configure(1)
     main()

@@ -201,10 +201,10 @@ def _found(ledger: Any, experiment: Any, states: Any, tuned: bool) -> Found:
     from fluffle.aggregator.strategies.registry import make_strategy
     from fluffle.schemas import Plan
     from fluffle.schemas.tensors import model_groups
+    from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.tasks.by_client import ByClient
     from fluffle.worker.tasks.registry import load_task
-    from fluffle.worker.training import trained
-    from fluffle.worker.training.per_plan import make_trainer
+    from fluffle.worker.training import interface
 
     strategy = make_strategy(experiment)
     plan = Plan.of(experiment, strategy.sends, getattr(strategy, "asks", None))
@@ -222,7 +222,7 @@ def _found(ledger: Any, experiment: Any, states: Any, tuned: bool) -> Found:
         state = (states.load("run", str(client), name) if name else None) or {}
         own.append(float(weights @ model.right(by_client.groups, model_groups(base), state)))
         if trainer is not None:
-            local = trainer.train(base, trained.Job(str(client), f"more-{client}")).tensors
+            local = trainer.train(base, interface.Job(str(client), f"more-{client}")).tensors
             after.append(float(weights @ model.right(by_client.groups, local, {})))
     return Found(
         statistics.mean(shared), statistics.mean(own), statistics.mean(after) if after else None
@@ -237,7 +237,7 @@ class _Model:
 
         from fluffle.worker.tasks.registry import load_task
         from fluffle.worker.training.building import seeded
-        from fluffle.worker.training.travel import Travel
+        from fluffle.worker.training.weight_groups import Travel
 
         task = load_task(plan)
         with seeded(plan.seed):
@@ -268,7 +268,7 @@ class _Model:
 
 
 def _measured(job: Job) -> tuple[Job, Found]:
-    from fluffle.worker.training.runtime import configure
+    from fluffle.worker.engines.runtime import configure
 
     os.environ["FLUFFLE_TASK"] = str(Path(__file__).parent)
     configure(1)

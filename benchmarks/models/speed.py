@@ -64,9 +64,9 @@ def trained(name: str) -> Callable[[int], int]:
     """Train as a worker does. Returns the update, and its size in bytes."""
     from fluffle.schemas import ClientUpdate, RunStamp
     from fluffle.schemas.codec import encode
+    from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.services.answers import delta
-    from fluffle.worker.training.per_plan import make_trainer
-    from fluffle.worker.training.trained import Job
+    from fluffle.worker.training.interface import Job
 
     trainer = make_trainer(plan_of(name))
     base, run = trainer.initial(), RunStamp(run_id="run", run_started=0, epoch=1)
@@ -97,7 +97,7 @@ def serve(side: str, name: str, folder: str, pipe: Connection) -> None:
     os.environ["KERAS_BACKEND"] = "tensorflow"
     sys.path.insert(0, folder)
     if side == "trainer":
-        from fluffle.worker.training.runtime import configure
+        from fluffle.worker.engines.runtime import configure
 
         configure(1)
     empty = _peak_mb()
@@ -117,7 +117,7 @@ def serve(side: str, name: str, folder: str, pipe: Connection) -> None:
 
 def _peak_mb() -> float:
     """The largest memory of this process so far, in MB."""
-    from fluffle.schemas.memory import peak_memory
+    from fluffle.base.memory import peak_memory
 
     return peak_memory() / 1e6
 

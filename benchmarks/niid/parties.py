@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fluffle.worker.tasks.stored import MnistLr
+from fluffle.worker.tasks.builtin import MnistLr
 
 if TYPE_CHECKING:
     import keras

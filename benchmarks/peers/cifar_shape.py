@@ -7,7 +7,7 @@ from __future__ import annotations
 import numpy as np
 
 from fluffle import Examples
-from fluffle.worker.tasks.stored import CifarCnn
+from fluffle.worker.tasks.builtin import CifarCnn
 
 
 class CifarShape(CifarCnn):

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 import psutil
 
-from fluffle.experiment_file import load_experiment
+from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Plan
 from fluffle.worker.tasks.registry import load_task
 

@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.aggregator.run_context import RunContext
-from fluffle.api.sources import resolve
-from fluffle.display import Display
-from fluffle.launch import launch
-from fluffle.placement import Placement
-from fluffle.worker.training.sharing import Trainers
+from fluffle.config.sources import resolve
+from fluffle.monitor.display import Display
+from fluffle.runner.launch import launch
+from fluffle.runner.placement import Placement
+from fluffle.worker.engines.reuse import Trainers
 
 SEEDS = range(1, 9)
 

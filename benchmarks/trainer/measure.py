@@ -25,7 +25,7 @@ from typing import Any
 import psutil
 
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.training.trained import Job
+from fluffle.worker.training.interface import Job
 
 #: For each task, the number of examples per client and the settings of the training. The values
 #: come from experiments/seed.toml and from McMahan et al., 2017.
@@ -66,7 +66,7 @@ def keras_fit(name: str) -> Callable[[], object]:
 
 def trainer(name: str, threads: int = 1) -> Callable[[], object]:
     """Measure one update on each of this many threads."""
-    from fluffle.worker.training.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import Trainer
 
     return together([Trainer(plan_of(name)) for _ in range(threads)])
 
@@ -75,7 +75,7 @@ def on_jax(name: str, threads: int = 1) -> Callable[[], object]:
     """Measure one update on each thread with the JAX engine, which has one trainer for all
     threads.
     """
-    from fluffle.worker.training.lanes.trainer import JaxTrainer
+    from fluffle.worker.engines.jax.trainer import JaxTrainer
 
     return together([JaxTrainer(plan_of(name, engine="jax"))] * threads)
 
@@ -99,7 +99,7 @@ def together(trainers: Sequence[Any]) -> Callable[[], object]:
 
 def evaluation(name: str) -> Callable[[], object]:
     """Measure an evaluation on all 10,000 test images."""
-    from fluffle.worker.training.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import Trainer
 
     one = Trainer(plan_of(name))
     weights = one.initial()
@@ -111,9 +111,9 @@ def streamed(name: str, read: Callable[[Any, Any, str], Any]) -> Callable[[], ob
     import tensorflow as tf
 
     from fluffle.plugins.user_code import give
+    from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
     from fluffle.worker.tasks.registry import TASKS, load_task
     from fluffle.worker.tasks.task import Examples, StreamedTask
-    from fluffle.worker.training.streamed import StreamingTrainer
 
     examples, _ = WORK[name]
     model_of = TASKS[name]
@@ -187,7 +187,7 @@ def serve(side: str, name: str, pipe: Connection) -> None:
     os.environ["TF_CPP_MIN_LOG_LEVEL"] = "2"
     make, engine = SIDES[side]
     if engine:
-        from fluffle.worker.training.runtime import configure
+        from fluffle.worker.engines.runtime import configure
 
         configure(2, engine)
     work = make(name)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from urllib.parse import quote
 
+from fluffle.base.errors import UserError
 from fluffle.broker.admin.management import Management
 from fluffle.broker.admin.policies import Policies
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
@@ -24,7 +25,6 @@ from fluffle.broker.topology import (
     UPDATES_MAX_BYTES,
     Topology,
 )
-from fluffle.schemas.errors import UserError
 
 #: The ``consumer-timeout`` that an update needs, in milliseconds: ten times the default of
 #: aggregation.hold_s, because the updates of large models stay unacked for longer.

@@ -14,9 +14,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
+from fluffle.base.sizes import MIB
 from fluffle.broker.admin.permissions import Rights
 from fluffle.broker.topology import REJECTED_TTL_S, Topology
-from fluffle.schemas.sizes import MIB
 
 #: A site has two connections, and up to four while it reconnects.
 SITE_LIMITS = {"max-connections": 4, "max-channels": 16}

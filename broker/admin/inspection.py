@@ -19,7 +19,7 @@ from fluffle.broker.memory_queues import Newest
 from fluffle.broker.rabbitmq import envelopes
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Envelope
-from fluffle.schemas.glimpse import Glimpse, glimpse_of
+from fluffle.schemas.run_status import Glimpse, glimpse_of
 
 #: If new models arrive all the time, this text says what was not read.
 NEWER = "models newer than this one"

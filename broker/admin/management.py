@@ -16,9 +16,9 @@ from urllib.error import HTTPError, URLError
 from urllib.parse import quote, unquote, urlsplit
 from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
+from fluffle.base.errors import UserError, printable
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.explain import certificate_refused
-from fluffle.schemas.errors import UserError, printable
 
 _TIMEOUT_S = 20.0
 

@@ -31,8 +31,8 @@ from typing import Self
 import pika
 from pika.adapters.utils.connection_workflow import AMQPConnectorException
 
+from fluffle.base.errors import UserError
 from fluffle.broker.errors import BrokerUnreachable
-from fluffle.schemas.errors import UserError
 
 #: The only user of a private node.
 USER = "fluffle"

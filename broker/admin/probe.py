@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 
 from pika.adapters.blocking_connection import BlockingChannel
 
+from fluffle.base.sizes import MIB
 from fluffle.broker.admin.session import NoAnswer, Session, count, open_session
 from fluffle.broker.topology import Queue, Topology
 from fluffle.schemas.codec import MAX_MESSAGE_BYTES
-from fluffle.schemas.sizes import MIB
 
 #: The largest message that RabbitMQ 4 accepts by default.
 COMMON_LIMIT = 16 * MIB

@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping
 from typing import Any
 from urllib.parse import quote
 
+from fluffle.base.errors import UserError
 from fluffle.broker.admin.management import Management
-from fluffle.schemas.errors import UserError
 
 
 def name_exists(name: str, certificate: bool = False) -> str:

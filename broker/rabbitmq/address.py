@@ -35,10 +35,10 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit, u
 import pika
 from pika.credentials import ExternalCredentials, PlainCredentials
 
+from fluffle.base.errors import UserError, nearest
 from fluffle.broker.errors import InvalidUrl
 from fluffle.broker.rabbitmq.proxy import Proxy, ProxyParameters
 from fluffle.broker.rabbitmq.token import token_of
-from fluffle.schemas.errors import UserError, nearest
 
 _TLS = (
     *("cacertfile", "certfile", "keyfile", "password", "server_name_indication"),

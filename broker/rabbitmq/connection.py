@@ -18,12 +18,12 @@ from functools import partial
 import pika
 from pika.adapters.select_connection import IOLoop
 
+from fluffle.base.errors import UserError
 from fluffle.broker.errors import BrokerAway
 from fluffle.broker.rabbitmq.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.explain import describe, no_channels, refusal_of, root_cause
 from fluffle.broker.rabbitmq.pika_limits import Connection
 from fluffle.broker.rabbitmq.proxy import services
-from fluffle.schemas.errors import UserError
 
 _log = logging.getLogger(__name__)
 #: The length of a period in seconds. While a broker cannot be reached, the log shows only a few

@@ -15,9 +15,9 @@ from pika.exceptions import (
     ProbableAuthenticationError,
 )
 
+from fluffle.base.errors import UserError
 from fluffle.broker.errors import AccessRefused, CertificateRefused, NoVirtualHost, WrongPassword
 from fluffle.broker.rabbitmq.token import token_of
-from fluffle.schemas.errors import UserError
 
 #: The reply code for a missing permission or virtual host.
 NOT_ALLOWED = 530

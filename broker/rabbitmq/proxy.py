@@ -25,8 +25,8 @@ from pika.adapters.select_connection import IOLoop
 from pika.adapters.utils.nbio_interface import AbstractIOReference
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
+from fluffle.base.errors import UserError, printable
 from fluffle.broker.errors import AccessRefused
-from fluffle.schemas.errors import UserError, printable
 
 #: The longest accepted answer of a proxy.
 _ANSWER_BYTES = 16384

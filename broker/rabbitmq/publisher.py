@@ -20,6 +20,7 @@ from pika.channel import Channel
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pika.spec import Basic, BasicProperties
 
+from fluffle.base.sizes import human_bytes
 from fluffle.broker.errors import MessageTooLarge
 from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES
 from fluffle.broker.rabbitmq.connection import Backoff, Link
@@ -28,7 +29,6 @@ from fluffle.broker.rabbitmq.robust_channel import Declares, RobustChannel
 from fluffle.broker.topology import Route
 from fluffle.broker.transport import Envelope
 from fluffle.schemas.codec import MAX_BODY_BYTES, MAX_MESSAGE_BYTES, Buffer
-from fluffle.schemas.sizes import human_bytes
 
 #: How long a healthy broker takes at most to confirm a message, in seconds.
 SILENT_S = 30.0

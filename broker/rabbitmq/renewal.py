@@ -16,11 +16,11 @@ from __future__ import annotations
 import pika
 from pika.credentials import PlainCredentials
 
+from fluffle.base.errors import UserError
 from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.credentials import Refusals
 from fluffle.broker.rabbitmq.explain import overdue
 from fluffle.broker.rabbitmq.token import token_of
-from fluffle.schemas.errors import UserError
 
 #: The time between two checks of the file, in seconds.
 _LOOK_S = 1.0

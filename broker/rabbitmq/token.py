@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from fluffle.schemas.errors import UserError
+from fluffle.base.errors import UserError
 
 #: Claims that can have the user's name. If a token has both claims, RabbitMQ 3.10 uses the second
 #: one, and 4.x the first.

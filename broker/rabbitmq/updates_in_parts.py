@@ -16,6 +16,7 @@ from typing import NamedTuple
 from pika.channel import Channel
 from pika.exceptions import ChannelClosedByBroker
 
+from fluffle.base.sizes import human_bytes
 from fluffle.broker.parts import (
     FORGOTTEN_S,
     MISSING_S,
@@ -33,7 +34,6 @@ from fluffle.broker.rabbitmq.robust_channel import ACCESS_REFUSED, NOT_FOUND
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.codec import MAX_BODY_BYTES
-from fluffle.schemas.sizes import human_bytes
 
 _log = logging.getLogger(__name__)
 

@@ -10,6 +10,7 @@ from functools import partial
 
 from pika.channel import Channel
 
+from fluffle.base.sizes import MIB
 from fluffle.broker.memory_queues import Newest, Order
 from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, STOOD_STILL_S, Parts
 from fluffle.broker.rabbitmq.consumer import Consumer
@@ -19,7 +20,6 @@ from fluffle.broker.rabbitmq.publisher import Publisher
 from fluffle.broker.topology import Queue
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.messages import order
-from fluffle.schemas.sizes import MIB
 
 #: The number of Linux's socket option for the speed limit, for which Python has no name. The value
 #: 2³² − 1 means that there is no limit.

@@ -7,7 +7,7 @@ from typing import Literal
 
 import numpy as np
 
-from fluffle.schemas.errors import UserError
+from fluffle.base.errors import UserError
 from fluffle.schemas.table import Positive
 from fluffle.schemas.tensors import Array, Tensors
 from fluffle.schemas.transforms.base import Draws, OwnStep, changed, is_trainable

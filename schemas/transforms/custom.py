@@ -14,8 +14,8 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from fluffle.base.errors import UserError, contained
 from fluffle.plugins.registry import UPDATE_STEP, guarded
-from fluffle.schemas.errors import UserError, contained
 from fluffle.schemas.table import KeywordArguments
 from fluffle.schemas.tensors import Spec, Tensors, spec
 from fluffle.schemas.transforms.base import Draws, OwnStep, Transform

@@ -16,9 +16,9 @@ from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.seal import SEAL
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.verify import verify
-from fluffle.display import print_summary
-from fluffle.export import export
-from fluffle.report.data import read_runs
+from fluffle.monitor.display import print_summary
+from fluffle.results.export import export
+from fluffle.results.report.data import read_runs
 from fluffle.schemas import ClientUpdate, Evaluation, RunStamp
 from fluffle.schemas.messages import metric_name
 from tests.aggregator.scripted import Federation, noise

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fluffle.aggregator.coordinator.effects import Effect, MakeVersion, Publish
 from fluffle.aggregator.ledger.view import opened
-from fluffle.aggregator.observer import Observer
+from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker

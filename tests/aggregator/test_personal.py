@@ -66,8 +66,8 @@ def test_a_run_that_does_not_ask_has_none(tmp_path: Path) -> None:
 
 
 def test_the_report_has_their_rows(tmp_path: Path) -> None:
-    from fluffle.report.data import read_runs
-    from fluffle.report.tables import facts
+    from fluffle.results.report.data import read_runs
+    from fluffle.results.report.tables import facts
 
     rows = facts(read_runs([write(tmp_path)]))
     assert rows["own models, mean accuracy"] == ["60.0 %"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fluffle.aggregator.presence import EVERY_S, LINES, MOST, SILENT_S, Presence
+from fluffle.aggregator.observers.presence import EVERY_S, LINES, MOST, SILENT_S, Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope

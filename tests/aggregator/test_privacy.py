@@ -19,7 +19,7 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.noise import from_seed
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy, protected
-from fluffle.display import print_summary
+from fluffle.monitor.display import print_summary
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, RunStamp, Tensors, UserError
 from fluffle.schemas.aggregation import strategies
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from fluffle import logs
-from fluffle.aggregator import progress
+from fluffle.aggregator.observers import progress
+from fluffle.base import logs
 from tests.aggregator.scripted import Federation
 
 
@@ -38,4 +38,4 @@ def test_a_command_that_shows_progress_itself_turns_it_off(tmp_path: Path, said:
     assert not [line for line in said if "updates counted" in line]
     federation.finish()
     assert said[-1].startswith("finished at version 5 after 0.0 s; 5 updates counted")
-    assert logging.getLogger("fluffle.aggregator.progress") is progress.log
+    assert logging.getLogger("fluffle.aggregator.observers.progress") is progress.log

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger import log_entry, replica
-from fluffle.aggregator.ledger.log_entry import Entry, Position
-from fluffle.aggregator.ledger.mirror import Mirror
 from fluffle.aggregator.ledger.recorder import Recorder
-from fluffle.aggregator.ledger.replica import Replica
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
+from fluffle.aggregator.replication import log_entry, replica
+from fluffle.aggregator.replication.log_entry import Entry, Position
+from fluffle.aggregator.replication.mirror import Mirror
+from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Experiment, UserError

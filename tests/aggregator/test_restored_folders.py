@@ -18,9 +18,9 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
 from fluffle.commands.verify import verify_run
-from fluffle.export import export
-from fluffle.report.data import read_run
-from fluffle.run_folders import read_summary
+from fluffle.results.export import export
+from fluffle.results.report.data import read_run
+from fluffle.results.run_folders import read_summary
 from fluffle.schemas import Evaluation, UserError
 from tests.aggregator.scripted import Federation
 

@@ -134,7 +134,7 @@ def test_a_ledger_of_a_newer_version_is_refused_with_one_line(tmp_path: Path, op
 def test_only_the_ledgers_room_and_its_checks_have_queries() -> None:
     root = Path(__file__).parents[2]
     asks = re.compile(r"\.query\(|[\"'](SELECT|INSERT|UPDATE|DELETE) ")
-    rooms = ("aggregator", "broker", "fluffle", "helper", "schemas", "simulation", "worker")
+    rooms = ("aggregator", "broker", "schemas", "src", "worker")
     found = {
         str(file.relative_to(root))
         for room in rooms
@@ -142,6 +142,6 @@ def test_only_the_ledgers_room_and_its_checks_have_queries() -> None:
         if asks.search(file.read_text(encoding="utf-8"))
     }
     # The helper of secure aggregation has a ledger of its own.
-    own = ("aggregator/ledger/", "aggregator/verify/", "helper/ledger.py")
+    own = ("aggregator/ledger/", "aggregator/verify/", "src/fluffle/helper/ledger.py")
     assert [file for file in sorted(found) if not file.startswith(own)] == []
     assert any(file.startswith(own[0]) for file in found)

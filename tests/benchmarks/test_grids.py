@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.api.sources import resolve
+from fluffle.config.sources import resolve
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 

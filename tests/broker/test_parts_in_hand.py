@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 from pika.exceptions import ChannelClosedByBroker
 
+from fluffle.base.sizes import MIB
 from fluffle.broker import Delivery, Envelope
 from fluffle.broker.parts import PART_BYTES, Parts
 from fluffle.broker.rabbitmq.aggregator import RabbitMQAggregatorPort
@@ -18,7 +19,6 @@ from fluffle.broker.rabbitmq.publisher import Publisher
 from fluffle.broker.rabbitmq.updates_in_parts import Part, UpdatesInParts
 from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
 from fluffle.broker.topology import Topology
-from fluffle.schemas.sizes import MIB
 
 
 def link():

@@ -23,8 +23,8 @@ from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
 from fluffle.broker.transport import AggregatorPort, Envelope
 from fluffle.commands.app import app
-from fluffle.live.onlooker import Onlooker
-from fluffle.schemas.glimpse import Glimpse
+from fluffle.monitor.live.onlooker import Onlooker
+from fluffle.schemas.run_status import Glimpse
 from tests.broker.conftest import PATIENCE_S
 from tests.node import Node
 

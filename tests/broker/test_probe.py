@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from fluffle.base.sizes import MIB
 from fluffle.broker.admin.permissions import of_aggregator, of_resident
 from fluffle.broker.admin.probe import probe
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.doctor.rabbitmq import find_broker, refuses_workers
-from fluffle.schemas.sizes import MIB
 from tests.node import Node
 from tests.urls import as_user as with_user
 from tests.urls import user_of

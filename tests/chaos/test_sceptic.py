@@ -24,7 +24,7 @@ from fluffle.worker.services.journal import Journal
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
 from tests.chaos import sceptic
-from tests.worker.test_user_code import WEIGHTS, UsersTrainer
+from tests.plugins.test_user_code import WEIGHTS, UsersTrainer
 
 EXPERIMENT = Experiment.model_validate(
     {

@@ -16,7 +16,7 @@ import yaml
 
 from fluffle.broker.topology import Topology
 from fluffle.commands.app import app
-from fluffle.experiment_file import load_experiment
+from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment
 from fluffle.worker.tasks.registry import TASKS
 from tests.docs import ROOT

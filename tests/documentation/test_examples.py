@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fluffle.experiment_file import load_experiment
+from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment
 from tests.docs import ROOT, blocks, pages, reference
 
@@ -64,12 +64,12 @@ NOT_RUN = {
     ("docs/monitoring.md", "fluffle export"): "tests/integration/test_initial.py",
     ("docs/monitoring.md", "fluffle watch"): "tests/integration/test_watch.py, in a browser",
     ("docs/monitoring.md", "pip install"): "tests/integration/test_traces.py, with a collector",
-    ("docs/monitoring.md", "promtool"): "tests/fluffle/test_monitoring.py",
+    ("docs/monitoring.md", "promtool"): "tests/monitor/test_monitoring.py",
     ("docs/monitoring.md", "ssh"): "needs another machine",
     ("docs/operations.md", "fluffle aggregator"): "tests/chaos/processes/test_hosts.py",
-    ("docs/operations.md", "fluffle backup"): "tests/aggregator/test_backup.py",
+    ("docs/operations.md", "fluffle backup"): "tests/results/test_backup.py",
     ("docs/operations.md", "fluffle export"): "tests/integration/test_initial.py",
-    ("docs/operations.md", "mv runs/first"): "tests/aggregator/test_backup.py",
+    ("docs/operations.md", "mv runs/first"): "tests/results/test_backup.py",
     ("docs/rabbitmq.md", "docker compose"): COMPOSE,
     ("docs/flower.md", ""): "tests/flower, where Flower is installed",
     ("docs/rabbitmq.md", "EXPERIMENT="): COMPOSE,
@@ -89,7 +89,7 @@ NOT_RUN = {
     ("docs/sites.md", "fluffle site sign"): CERTIFICATE,
     ("docs/sites.md", "fluffle site accept"): CERTIFICATE,
     ("docs/troubleshooting.md", "fluffle broker users"): "tests/broker/test_users.py",
-    ("docs/sweeps.md", ""): "tests/fluffle/test_sweep.py, on a task that takes no time",
+    ("docs/sweeps.md", ""): "tests/sweeps/test_sweep.py, on a task that takes no time",
 }
 #: Programs of others that examples call.
 OTHERS = {

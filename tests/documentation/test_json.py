@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from fluffle.commands.app import app
 from tests.docs import reference, text_of
-from tests.fluffle.runs import write_run
+from tests.runs import write_run
 
 PAGE = "docs/results.md"
 

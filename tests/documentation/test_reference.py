@@ -10,10 +10,10 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
+from fluffle.base.errors import UserError
 from fluffle.commands.app import app
-from fluffle.reference import _keys_of, find, sections
+from fluffle.config.keys import _keys_of, find, sections
 from fluffle.schemas.aggregation import CustomParameters, strategies
-from fluffle.schemas.errors import UserError
 from fluffle.schemas.experiment import Experiment
 from tests.docs import reference
 

@@ -15,8 +15,8 @@ import pytest
 
 from fluffle.broker.admin.node import Node
 from tests.chaos.sceptic import doubts, in_queues
-from tests.fluffle.toy import TASK
 from tests.integration.processes import PATIENCE_S, version, wait_until
+from tests.toy import TASK
 
 #: From this one on releases work with each other.
 EARLIER = "6f1d0fa"

@@ -28,7 +28,7 @@ INTERFACES = [
     "fluffle.aggregator.strategies.base",
     "fluffle.aggregator.triggers.base",
     "fluffle.schemas.transforms.base",
-    "fluffle.tracking.tracker",
+    "fluffle.monitor.tracking.tracker",
     "fluffle.worker.datasets.recipe",
     "fluffle.worker.tasks.custom_partition",
     "fluffle.worker.tasks.task",

@@ -9,9 +9,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.fluffle.test_site import says
 from tests.integration.processes import Start, verified
 from tests.node import Node
+from tests.sites.test_site import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -9,20 +9,20 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
+from fluffle.base.key_file import private_key
 from fluffle.broker import Envelope
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.commands.app import app
 from fluffle.helper.ledger import HelperLedger
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError
-from fluffle.schemas.key_file import private_key
 from fluffle.schemas.masking import signer_key
-from fluffle.site_folder import Invitation
+from fluffle.sites.folder import Invitation
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site import audit
-from tests.fluffle.test_probes import asked
-from tests.fluffle.test_site import TASK, says
 from tests.integration.processes import PATIENCE_S, Start, verified, wait_until
+from tests.monitor.test_probes import asked
 from tests.node import Node
+from tests.sites.test_site import TASK, says
 
 MINE, OTHER = "1" * 64, "2" * 64
 

@@ -13,9 +13,9 @@ import pytest
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.export import export
-from fluffle.initial import fitted, initial_weights
 from fluffle.plugins.registry import FOLDER
+from fluffle.results.export import export
+from fluffle.runner.initial_weights import fitted, initial_weights
 from fluffle.schemas import Experiment, UserError
 from fluffle.simulation.recorded import start_over
 from fluffle.worker.tasks import registry as tasks
@@ -111,7 +111,7 @@ def saved(path: Path, outputs: int, inputs: int = 4, dtype: str = "float32") -> 
 def seeded(of: Experiment) -> dict[str, Any]:
     """The task's own weights of version 0."""
     from fluffle.schemas import Plan
-    from fluffle.worker.training.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import Trainer
 
     return Trainer(Plan.of(of, "delta")).initial()
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from fluffle.broker.admin.node import Node
-from tests.fluffle.test_metrics import scrape
 from tests.integration.processes import PATIENCE_S, Start, Started, verified, wait_for_version
+from tests.monitor.test_metrics import scrape
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
 

@@ -11,7 +11,6 @@ import pytest
 
 from fluffle.broker.admin.node import free_tcp_ports
 from tests.broker.tls import Certificates
-from tests.fluffle.test_site import TASK, says
 from tests.integration.processes import (
     Start,
     Started,
@@ -22,6 +21,7 @@ from tests.integration.processes import (
 )
 from tests.integration.test_site_join import EXPERIMENT
 from tests.node import Node
+from tests.sites.test_site import TASK, says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 

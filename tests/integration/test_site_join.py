@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 
 from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.services.site_states import SiteStates
 from fluffle.worker.site import audit
-from tests.fluffle.test_site import TASK, says
+from fluffle.worker.site.states import SiteStates
 from tests.integration.processes import Start, verified
 from tests.node import Node
+from tests.sites.test_site import TASK, says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 

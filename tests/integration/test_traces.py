@@ -14,8 +14,8 @@ from fluffle.broker.admin.node import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Assignment
 from tests.collector import Collector, Received, collecting
-from tests.fluffle.toy import TASK
 from tests.integration.processes import Start, verified, version, wait_for_version, wait_until
+from tests.toy import TASK
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
 pytest.importorskip("opentelemetry.exporter.otlp", reason="the extra traces is not installed")

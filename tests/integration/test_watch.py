@@ -14,12 +14,12 @@ import pytest
 from fluffle.broker.admin.permissions import of_onlooker
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
-from fluffle.schemas.glimpse import Glimpse, OpenTurn, Present
-from tests.fluffle.browser import Browser, chromium
-from tests.fluffle.test_watch import MARKUP, write_crowd
-from tests.fluffle.toy import write_toy
+from fluffle.schemas.run_status import Glimpse, OpenTurn, Present
+from tests.browser import Browser, chromium
 from tests.integration.processes import Start, Started, verified, wait_for_version, wait_until
+from tests.monitor.test_watch import MARKUP, write_crowd
 from tests.node import Node
+from tests.toy import write_toy
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
 

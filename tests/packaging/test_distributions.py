@@ -15,17 +15,17 @@ from tests.packaging.conftest import Environment, pip, run
 
 pytestmark = pytest.mark.slow
 
-ROOMS = ("aggregator", "broker", "helper", "plugins", "schemas", "simulation", "worker")
+ROOMS = ("aggregator", "broker", "schemas", "worker")
 #: Files that are no Python, which the code reads or type checkers look for.
 DATA = (
     "fluffle/broker/admin/rabbitmq.conf",
-    "fluffle/live/page.css",
-    "fluffle/live/page.html",
-    "fluffle/live/page.js",
+    "fluffle/monitor/live/page.css",
+    "fluffle/monitor/live/page.html",
+    "fluffle/monitor/live/page.js",
     "fluffle/py.typed",
-    "fluffle/report/page.html.j2",
+    "fluffle/results/report/page.html.j2",
     "fluffle/experiments/mnist.toml",
-    "fluffle/site_files/site.service",
+    "fluffle/sites/templates/site.service",
     "fluffle/start/keras/README.md",
     "fluffle/start/keras/experiment.toml",
     "fluffle/start/notebook/first.ipynb",
@@ -42,7 +42,7 @@ def modules() -> set[str]:
     rooms = [("fluffle/" + room, ROOT / room) for room in ROOMS]
     return {
         f"{name}/{path.relative_to(folder).as_posix()}"
-        for name, folder in [*rooms, ("fluffle", ROOT / "fluffle")]
+        for name, folder in [*rooms, ("fluffle", ROOT / "src" / "fluffle")]
         for path in folder.rglob("*.py")
     }
 

@@ -15,7 +15,7 @@ from fluffle.schemas import Experiment
 from fluffle.schemas.aggregation import strategies
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.tasks import registry
-from tests.fluffle.toy import write_toy
+from tests.toy import write_toy
 
 #: These ask clients for more than weights, which no task in NumPy sends.
 WITH_CLIENTS = ("scaffold", "feddyn", "fednova")

@@ -12,12 +12,12 @@ from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay
-from fluffle.report import figures, tables
-from fluffle.report.data import read_runs
+from fluffle.results.report import figures, tables
+from fluffle.results.report.data import read_runs
 from fluffle.schemas import Experiment
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.tasks import registry as tasks
-from tests.fluffle.toy import write_toy
+from tests.toy import write_toy
 
 TABLES: dict[str, Any] = {
     "experiment": {"versions": 6, "seed": 3},

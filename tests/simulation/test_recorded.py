@@ -17,7 +17,7 @@ import fluffle as fl
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas import UserError
 from fluffle.simulation.recorded import RECORDED
-from tests.fluffle.toy import write_toy
+from tests.toy import write_toy
 
 #: Slow clients, and lost turns; updates come from old versions, and some are too old.
 DEVICES = {

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.report.data import read_runs
+from fluffle.results.report.data import read_runs
 from tests.simulation.pull import simulate
 
 #: Five clients, each of a speed of its own; R = 3.

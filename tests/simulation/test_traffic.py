@@ -16,8 +16,8 @@ from fluffle.aggregator.ledger import view
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.run_context import RunContext
-from fluffle.report.data import read_run
-from fluffle.report.tables import facts
+from fluffle.results.report.data import read_run
+from fluffle.results.report.tables import facts
 from fluffle.schemas import Experiment
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.tasks import registry as tasks

@@ -10,7 +10,7 @@ import pytest
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
-from fluffle.export import read_weights
+from fluffle.results.export import read_weights
 from fluffle.schemas import Experiment, Plan
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.simulation.virtual import VirtualRun

@@ -12,13 +12,13 @@ import pytest
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
-from fluffle.display import Display
-from fluffle.placement import Placement
-from fluffle.running import run_here
+from fluffle.monitor.display import Display
+from fluffle.runner.placement import Placement
+from fluffle.runner.services import run_here
 from fluffle.schemas import Experiment, UserError
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.tasks import registry as tasks
-from tests.fluffle.toy import write_toy
+from tests.toy import write_toy
 
 #: A task in NumPy: most of what is tried here is time, not training.
 CLOUDS = "clouds.py:Clouds"

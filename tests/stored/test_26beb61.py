@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.api.results import run_folders
-from fluffle.live.runs import Runs
-from fluffle.report.data import read_runs
+from fluffle.monitor.live.runs import Runs
+from fluffle.results.report.data import read_runs
 from fluffle.schemas import Experiment
+from fluffle.sweeps.results import run_folders
 from tests.stored.commands import HERE, asked, fluffle, unpack
 
 KEPT = "aggregation.keep_updates=true"

@@ -23,12 +23,12 @@ from fluffle.plugins.user_code import give
 from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, UserError, transforms
 from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.tensors import spec, tensors_sha256
+from fluffle.worker.checks.dry_run import try_out
+from fluffle.worker.engines.tensorflow.trainer import Trained, Trainer
 from fluffle.worker.services.answers import delta
 from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.training.interface import Job
 from fluffle.worker.training.saving import keras_model, save
-from fluffle.worker.training.trained import Job
-from fluffle.worker.training.trainer import Trained, Trainer
-from fluffle.worker.training.trial import try_out
 from tests.worker.models import APPLICATIONS, BATCH, EXAMPLES, IDS, MODELS, task_of
 
 pytestmark = [pytest.mark.tensorflow]

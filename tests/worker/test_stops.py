@@ -14,9 +14,9 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.verify import verify
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, Plan
+from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
 from fluffle.worker.services.worker import WorkerService
-from fluffle.worker.training.interrupt import TrainingStopped
-from fluffle.worker.training.trained import Job
+from fluffle.worker.training.interface import Job
 from tests.simulation.pull import TASK
 from tests.worker.sharing import shared
 
@@ -57,7 +57,7 @@ def test_a_slow_turn_gives_way_to_newer_versions_and_the_run_ends_without_it(
 
 @pytest.mark.tensorflow
 def test_a_trainer_stops_after_a_batch_and_its_next_training_knows_nothing_of_it() -> None:
-    from fluffle.worker.training.trainer import Trainer
+    from fluffle.worker.engines.tensorflow.trainer import Trainer
 
     experiment = Experiment.model_validate(
         {

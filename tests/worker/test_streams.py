@@ -24,9 +24,9 @@ from fluffle.schemas.tensors import spec
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.devices import Devices
 from fluffle.worker.services.answers import outgoing
-from fluffle.worker.services.resident import ResidentService
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.service import ResidentService
 from fluffle.worker.tasks import registry as tasks
 from fluffle.worker.training.seeds import Purpose, Streams
 from tests.worker.sharing import shared

@@ -22,9 +22,9 @@ from keras import layers
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors
 from fluffle.schemas.algorithms import ALGORITHMS, OF_STRATEGY
+from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.tasks.task import Examples, Task
-from fluffle.worker.training.per_plan import make_trainer
-from fluffle.worker.training.trained import Job
+from fluffle.worker.training.interface import Job
 
 pytestmark = pytest.mark.tensorflow
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fluffle.aggregator.presence import SILENT_S, Presence
+from fluffle.aggregator.observers.presence import SILENT_S, Presence
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, encode

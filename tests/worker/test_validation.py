@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import Experiment, Plan
 from fluffle.schemas.data import PartitionTable
+from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.partitions import held_out
 from fluffle.worker.tasks.task import Examples, Task
-from fluffle.worker.training.runtime import configure
-from fluffle.worker.training.trained import Job, Scope
+from fluffle.worker.training.interface import Job, Scope
 
 
 class Hundred(Task):
@@ -94,8 +94,8 @@ def test_a_task_that_brings_one_or_deals_its_examples_out_keeps_all_for_training
 @pytest.mark.tensorflow
 def test_an_evaluation_measures_both_and_a_site_its_own_alone() -> None:
     configure(2)
+    from fluffle.worker.engines.tensorflow.trainer import Trainer
     from fluffle.worker.tasks.registry import load_task
-    from fluffle.worker.training.trainer import Trainer
 
     tables: dict[str, Any] = {
         "task": {"name": "digits-lr", "clients": 5, "validation": 0.2},

@@ -13,9 +13,9 @@ import keras
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.task import Examples, Task
-from fluffle.worker.training.trained import Job, Scope
-from fluffle.worker.training.trainer import Trainer
+from fluffle.worker.training.interface import Job, Scope
 
 pytestmark = pytest.mark.tensorflow
 

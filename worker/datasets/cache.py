@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 from filelock import FileLock
 
+from fluffle.base.durable import sync
 from fluffle.schemas import UserError
-from fluffle.schemas.durable import sync
 from fluffle.worker.datasets.recipe import (
     FIELDS,
     OWNERS,

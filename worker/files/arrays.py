@@ -12,8 +12,8 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import printable
 from fluffle.worker.files import files_in
 from fluffle.worker.files.cells import is_missing
 from fluffle.worker.files.understood import line, passed_over, several

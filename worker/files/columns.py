@@ -17,8 +17,8 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
+from fluffle.base.errors import nearest
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import nearest
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import arrow, cells
 from fluffle.worker.files.rows import example_rows

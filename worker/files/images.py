@@ -9,8 +9,8 @@ from typing import Any, Literal
 
 import numpy as np
 
+from fluffle.base.errors import needs
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import needs
 from fluffle.worker.files import check_clients, folders_in, inside
 from fluffle.worker.files.understood import line, numbers_of, passed_over, several
 from fluffle.worker.tasks.client_data import ClientData

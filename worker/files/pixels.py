@@ -11,9 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps, UnidentifiedImageError
 
+from fluffle.base.errors import printable
+from fluffle.base.sizes import human_bytes
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import printable
-from fluffle.schemas.sizes import human_bytes
 
 #: Files with these endings are pictures. If Fluffle cannot read such a file, it raises an error.
 _ENDINGS = (

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.errors import needs, printable
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import needs, printable
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import files_in
 from fluffle.worker.files.sheets import Sheet, Wanted, same_name

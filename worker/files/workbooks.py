@@ -14,8 +14,8 @@ from xml.etree import ElementTree
 
 import pyarrow as pa
 
+from fluffle.base.errors import needs
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import needs
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files.cells import OWN
 from fluffle.worker.files.sheets import Sheet, header

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.base.errors import describe, printable
 from fluffle.schemas import (
     Assignment,
     ClientFailed,
@@ -18,7 +19,6 @@ from fluffle.schemas import (
     UserError,
     transforms,
 )
-from fluffle.schemas.errors import describe, printable
 from fluffle.schemas.masking import masked_spec
 from fluffle.schemas.messages import MOST_METRIC, MOST_METRICS, metric_name, state_name
 from fluffle.schemas.tensors import DTYPES, not_finite, spec
@@ -26,8 +26,8 @@ from fluffle.schemas.transforms import Draws
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.masker import Mask, Masker
 from fluffle.worker.services.turn import Train
+from fluffle.worker.training.interface import Trained
 from fluffle.worker.training.seeds import Streams
-from fluffle.worker.training.trained import Trained
 
 
 @dataclass(slots=True)

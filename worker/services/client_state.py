@@ -45,10 +45,10 @@ from collections import OrderedDict
 from contextlib import suppress
 from pathlib import Path
 
+from fluffle.base.durable import sync
+from fluffle.base.sizes import MIB
 from fluffle.schemas import DecodeError, Tensors, UserError
 from fluffle.schemas.codec import pack, unpack
-from fluffle.schemas.durable import sync
-from fluffle.schemas.sizes import MIB
 from fluffle.worker.datasets.cache import home_folder
 
 #: A worker keeps at most this number of states that were made from the same earlier state. If a

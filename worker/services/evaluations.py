@@ -13,7 +13,7 @@ from fluffle.schemas.messages import VALIDATION
 from fluffle.worker.services.answers import defined, numbers
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.tasks.registry import load_task, trying
-from fluffle.worker.training.trained import LocalTrainer, Scope
+from fluffle.worker.training.interface import LocalTrainer, Scope
 
 _log = logging.getLogger(__name__)
 

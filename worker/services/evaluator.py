@@ -6,17 +6,17 @@ import logging
 import time
 from collections.abc import Callable
 
+from fluffle.base.errors import contained, describe
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
-from fluffle.schemas.errors import contained, describe
+from fluffle.worker.engines.registry import PerPlan, make_trainer
 from fluffle.worker.services.answers import failed_update, initial_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import evaluation_of, measured
 from fluffle.worker.services.incoming import models
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.tasks.declared import among_sites
-from fluffle.worker.training.per_plan import PerPlan, make_trainer
-from fluffle.worker.training.trained import LocalTrainer
+from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.base.errors import contained
 from fluffle.broker import Delivery, Envelope, MessageTooLarge, WorkerPort
 from fluffle.broker.tracing import NOTHING, OFF, Span, Tracing
 from fluffle.schemas import (
@@ -33,9 +34,10 @@ from fluffle.schemas import (
     RunStamp,
     UserError,
 )
-from fluffle.schemas.errors import contained
 from fluffle.schemas.messages import order
 from fluffle.schemas.steps import Noise
+from fluffle.worker.engines.registry import PerPlan, make_slot_trainer
+from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
 from fluffle.worker.services import turn as steps
 from fluffle.worker.services.answers import (
     Account,
@@ -51,9 +53,7 @@ from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated import SimulatedDevices
 from fluffle.worker.services.turnstile import Turnstile
-from fluffle.worker.training.interrupt import TrainingStopped
-from fluffle.worker.training.per_plan import PerPlan, make_slot_trainer
-from fluffle.worker.training.trained import LocalTrainer
+from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
 

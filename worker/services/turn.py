@@ -43,7 +43,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import order
 from fluffle.worker.devices import DeviceOutcome, pause_s
-from fluffle.worker.training.trained import Job
+from fluffle.worker.training.interface import Job
 
 Verdict = Literal["train", "wait", "drop"]
 

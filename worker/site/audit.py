@@ -36,8 +36,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from fluffle.base.durable import make_folders, sync, sync_folder
 from fluffle.schemas import UserError
-from fluffle.schemas.durable import make_folders, sync, sync_folder
 
 _FIRST = "0" * 64
 

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.errors import nearest
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import nearest
 from fluffle.worker.aliases import Nested
 from fluffle.worker.tasks.origins import origin_of
 

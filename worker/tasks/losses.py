@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from fluffle.base.errors import nearest, printable
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import nearest, printable
 from fluffle.worker.aliases import LossOrMetric
 
 if TYPE_CHECKING:

@@ -20,13 +20,13 @@ from typing import TypeVar
 
 import numpy as np
 
+from fluffle.base.errors import nearest
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import TASK, guarded, restored, source_of
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
-from fluffle.schemas.errors import nearest
 from fluffle.worker.datasets import Progress
-from fluffle.worker.tasks import stored
+from fluffle.worker.tasks import builtin
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.declared import among_sites, names_of
 from fluffle.worker.tasks.origins import tell_of
@@ -36,17 +36,17 @@ from fluffle.worker.tasks.task import Examples, StreamedTask, Task, examples_of
 #: Fluffle's own tasks, by name.
 TASKS: Mapping[str, type[Task]] = MappingProxyType(
     {
-        "mnist-mlp": stored.MnistMlp,
-        "mnist-cnn": stored.MnistCnn,
-        "mnist-lr": stored.MnistLr,
-        "fashion-mlp": stored.FashionMlp,
-        "fashion-cnn": stored.FashionCnn,
-        "digits-lr": stored.DigitsLr,
-        "cifar-cnn": stored.CifarCnn,
+        "mnist-mlp": builtin.MnistMlp,
+        "mnist-cnn": builtin.MnistCnn,
+        "mnist-lr": builtin.MnistLr,
+        "fashion-mlp": builtin.FashionMlp,
+        "fashion-cnn": builtin.FashionCnn,
+        "digits-lr": builtin.DigitsLr,
+        "cifar-cnn": builtin.CifarCnn,
         "synthetic-lr": SyntheticLr,
-        "shakespeare-gru": stored.ShakespeareGru,
-        "wearables-cnn": stored.WearablesCnn,
-        "heart-lr": stored.HeartLr,
+        "shakespeare-gru": builtin.ShakespeareGru,
+        "wearables-cnn": builtin.WearablesCnn,
+        "heart-lr": builtin.HeartLr,
     }
 )
 

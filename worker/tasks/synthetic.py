@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.worker.datasets import Dataset, Progress, synthetic
-from fluffle.worker.tasks.stored import StoredTask
+from fluffle.worker.tasks.builtin import StoredTask
 from fluffle.worker.tasks.task import Examples
 
 if TYPE_CHECKING:

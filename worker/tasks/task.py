@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.errors import printable
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
-from fluffle.schemas.errors import printable
 from fluffle.worker.aliases import LossOrMetric, Nested
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.batches import are_batches, batched, out_of_batches

@@ -14,8 +14,8 @@ import keras
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.errors import printable
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.errors import printable
 from fluffle.worker.aliases import Leaf
 from fluffle.worker.tasks.losses import named_accuracy
 from fluffle.worker.tasks.structure import count_of, mapped

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import Plan
 from fluffle.worker.aliases import Nested
+from fluffle.worker.tasks.clone import batch_of
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.structure import labels_of, mapped
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.twin import batch_of
 from fluffle.worker.training.building import test_indices
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 

@@ -9,8 +9,8 @@ from typing import Any
 import keras
 import numpy as np
 
+from fluffle.base.errors import nearest, printable
 from fluffle.schemas import UserError
-from fluffle.schemas.errors import nearest, printable
 from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Variable
 

@@ -14,7 +14,7 @@ import keras
 
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Variable
-from fluffle.worker.tasks.twin import batch_of
+from fluffle.worker.tasks.clone import batch_of
 from fluffle.worker.training.variables import layers_of
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 
+from fluffle.base.sizes import human_bytes
 from fluffle.schemas import UserError
 from fluffle.schemas.codec import MAX_BODY_BYTES, MAX_HEAD_BYTES, MAX_RANK, MAX_TENSORS
-from fluffle.schemas.sizes import human_bytes
 from fluffle.schemas.tensors import DTYPES, Spec
 
 #: The largest number of bytes that a message needs for each tensor, in addition to the tensor's

@@ -16,18 +16,18 @@ from typing import Any, TypeVar
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tensors import spec
+from fluffle.worker.checks.dry_run import check_model
+from fluffle.worker.checks.missing_values import check_finite
 from fluffle.worker.tasks.by_client import ByClient, Indices, of_one
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.algorithms import registry as algorithms
 from fluffle.worker.training.algorithms.base import Turn, TurnOf, check_names
 from fluffle.worker.training.building import new_model, seeded, test_indices
+from fluffle.worker.training.interface import ALL, Job, Scope, Trained
 from fluffle.worker.training.local_state import fixed_batch, read_statistics
-from fluffle.worker.training.missing import check_finite
 from fluffle.worker.training.phases import Stage, stages_of
-from fluffle.worker.training.trained import ALL, Job, Scope, Trained
-from fluffle.worker.training.travel import Travel, check_travels
-from fluffle.worker.training.trial import check_model
 from fluffle.worker.training.variables import generators_of, parameters_of, payload
+from fluffle.worker.training.weight_groups import Travel, check_travels
 
 T = TypeVar("T")
 

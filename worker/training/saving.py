@@ -23,8 +23,8 @@ from fluffle.worker.training.algorithms.registry import algorithm_of
 from fluffle.worker.training.building import new_model, seeded
 from fluffle.worker.training.keras_optimizers import of_keras
 from fluffle.worker.training.local_state import use_statistics
-from fluffle.worker.training.travel import Travel
 from fluffle.worker.training.variables import has_own, parameters_of, payload, tables_of, weights_of
+from fluffle.worker.training.weight_groups import Travel
 
 
 def keras_model(plan: Plan, weights: Tensors, state: Tensors | None = None) -> keras.Model:

@@ -15,14 +15,14 @@ from typing import NamedTuple
 import keras
 import numpy as np
 
+from fluffle.base.errors import describe
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.errors import describe
 from fluffle.schemas.tensors import Array, dtype_name, is_float
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.training.building import seeded
-from fluffle.worker.training.travel import Group, Travel, groups_of, paths_of
 from fluffle.worker.training.variables import payload, tables_of, weights_of
+from fluffle.worker.training.weight_groups import Group, Travel, groups_of, paths_of
 
 
 class Transferred(NamedTuple):

@@ -9,8 +9,8 @@ import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import model_groups, named
-from fluffle.worker.training.interrupt import TrainingStopped
-from fluffle.worker.training.trained import ALL, Job, Scope, Trained
+from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
+from fluffle.worker.training.interface import ALL, Job, Scope, Trained
 
 
 def initial_weights() -> Tensors:

@@ -30,10 +30,10 @@ from fluffle.broker.embedded import EmbeddedAggregatorPort, EmbeddedBroker, Embe
 from fluffle.broker.topology import DELIVERY_LIMIT
 from fluffle.schemas import Plan, UserError
 from fluffle.worker.services.evaluator import EvaluatorService
-from fluffle.worker.services.resident import ResidentService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
 from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.service import ResidentService
 from fluffle.worker.tasks.registry import load_task
 from tests.chaos.model import faults, setting
 from tests.chaos.model.disk import FaultyStates, faulty_disk

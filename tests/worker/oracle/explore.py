@@ -26,10 +26,10 @@ import numpy as np
 from fluffle import Task, keras_task
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.worker.engines.registry import make_trainer
+from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.registry import _load
-from fluffle.worker.training import trained as trainings
-from fluffle.worker.training.per_plan import make_trainer
-from fluffle.worker.training.runtime import configure
+from fluffle.worker.training import interface as trainings
 from fluffle.worker.training.seeds import Streams
 from tests.worker.oracle.fitting import Job
 

@@ -1,0 +1,1 @@
+"""Observers report what the leader has done. No decision depends on them."""

@@ -1,0 +1,65 @@
+"""Logs the progress of a run: new versions, with at most one line per second.
+
+Commands with a live display turn this logger off.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from fluffle.aggregator.coordinator.coordinator import Coordinator
+from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
+from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.strategies.scores import decisive
+
+log = logging.getLogger(__name__)
+_EVERY_S = 1.0
+
+
+class Progress(Observer):
+    """Logs the beginning of the run, each version, and the end."""
+
+    def __init__(self, coordinator: Coordinator, clock: Callable[[], float]) -> None:
+        """clock: returns the time in seconds since an arbitrary moment."""
+        self._coordinator = coordinator
+        self._clock = clock
+        self._began = clock()
+        self._last = self._began - _EVERY_S
+        self._left_out = 0
+        self._told = False
+
+    def tick(self) -> None:
+        """Log once that this aggregator leads the run. On a slow broker, an aggregator may wait for
+        a minute until it leads.
+        """
+        if not self._told:
+            self._told = True
+            log.info(f"this aggregator leads run {self._coordinator.run.run_id}")
+
+    def after(self, effect: Effect) -> None:
+        """Log a new version, or the end of the run."""
+        if isinstance(effect, Finish):
+            at = f"version {self._coordinator.version} after {self._clock() - self._began:.1f} s"
+            log.info(f"{effect.status} at {at}; {self._counted()}")
+        elif isinstance(effect, MakeVersion):
+            now, left_out = self._clock(), self._left_out
+            self._left_out += 1
+            if now - self._last >= _EVERY_S:
+                more = f" (after {left_out} versions that are not listed)" if left_out else ""
+                how = f"closed by {effect.closed_by}; {self._counted()}"
+                log.info(f"version {effect.version}{more}, {how}")
+                self._last, self._left_out = now, 0
+
+    def _counted(self) -> str:
+        """Returns the number of counted updates, and the newest accuracy or loss."""
+        counted = f"{self._coordinator.updates} updates counted"
+        if (evaluated := self._coordinator.evaluated) is None:
+            return counted
+        part = "test" if evaluated.has_test else "validation"
+        metrics = evaluated.metrics if evaluated.has_test else decisive(evaluated.metrics)
+        for name in ("accuracy", "loss"):
+            if name in metrics:
+                measured = f"{part} {name} {metrics[name]:.4g}"
+                return f"{counted}; {measured} at version {evaluated.version}"
+        return counted

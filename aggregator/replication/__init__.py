@@ -1,0 +1,1 @@
+"""Copies the leader's ledger through the broker, for aggregators that wait."""

@@ -1,1 +1,0 @@
-"""Fluffle from Python: functions for runs and sweeps, with results as objects and tables."""

@@ -1,0 +1,100 @@
+"""Starts runs and sweeps from Python or the command line. Has base classes for users' code.
+
+``import fluffle`` does not import TensorFlow, pandas, Matplotlib or the command line.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from fluffle.plugins import OWN
+
+if TYPE_CHECKING:
+    from fluffle.aggregator.selections.base import Selection
+    from fluffle.aggregator.strategies.base import State, Strategy
+    from fluffle.aggregator.strategies.operations import (
+        add_to_buffer,
+        buffered,
+        mean_of,
+        next_version,
+        with_model,
+    )
+    from fluffle.aggregator.triggers.base import Held, Trigger
+    from fluffle.api import Stopped, load, run
+    from fluffle.results.run import Run, Verified
+    from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
+    from fluffle.sweeps.halving import Halving
+    from fluffle.sweeps.random_search import Range
+    from fluffle.sweeps.sweep import Sweep, SweepStopped, sweep
+    from fluffle.worker.files.arrays import read_npz
+    from fluffle.worker.files.images import read_images
+    from fluffle.worker.files.tables import read_csv, read_parquet
+    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.tasks.client_data import ClientData
+    from fluffle.worker.tasks.from_keras import keras_task
+    from fluffle.worker.tasks.task import Examples, StreamedTask, Task
+    from fluffle.worker.training.algorithms.base import After, Algorithm, Phase, Turn
+
+#: The public names: of runs, sweeps, tasks, data, clients' training, and aggregation.
+__all__ = ["Experiment", "Run", "Stopped", "UserError", "Verified", "load", "run"]
+__all__ += ["Halving", "Range", "Sweep", "SweepStopped", "sweep"]
+__all__ += ["ArrayTask", "ClientData", "Examples", "StreamedTask", "Task", "keras_task"]
+__all__ += ["read_csv", "read_images", "read_npz", "read_parquet"]
+__all__ += ["After", "Algorithm", "ClientUpdate", "Phase", "Tensors", "Turn"]
+__all__ += ["Held", "Selection", "State", "Strategy", "Trigger"]
+__all__ += ["add_to_buffer", "buffered", "mean_of", "next_version", "with_model"]
+
+# A program that uses Fluffle as a library decides what is logged.
+logging.getLogger(__name__).addHandler(logging.NullHandler())
+
+#: The names in each module.
+_MODULES = {
+    "fluffle.aggregator.selections.base": ("Selection",),
+    "fluffle.aggregator.strategies.base": ("State", "Strategy"),
+    "fluffle.aggregator.strategies.operations": (
+        *("add_to_buffer", "buffered", "mean_of", "next_version", "with_model"),
+    ),
+    "fluffle.aggregator.triggers.base": ("Held", "Trigger"),
+    "fluffle.sweeps.halving": ("Halving",),
+    "fluffle.sweeps.random_search": ("Range",),
+    "fluffle.results.run": ("Run", "Verified"),
+    "fluffle.api": ("Stopped", "load", "run"),
+    "fluffle.sweeps.sweep": ("Sweep", "SweepStopped", "sweep"),
+    "fluffle.schemas": ("ClientUpdate", "Experiment", "Tensors", "UserError"),
+    "fluffle.worker.files.arrays": ("read_npz",),
+    "fluffle.worker.files.images": ("read_images",),
+    "fluffle.worker.files.tables": ("read_csv", "read_parquet"),
+    "fluffle.worker.tasks.arrays": ("ArrayTask",),
+    "fluffle.worker.tasks.client_data": ("ClientData",),
+    "fluffle.worker.tasks.from_keras": ("keras_task",),
+    "fluffle.worker.tasks.task": ("Examples", "StreamedTask", "Task"),
+    "fluffle.worker.training.algorithms.base": ("After", "Algorithm", "Phase", "Turn"),
+}
+_HOMES = {name: module for module, names in _MODULES.items() for name in names}
+
+OWN.update(
+    {
+        "fluffle.strategies": "fluffle.aggregator.strategies.named:STRATEGIES",
+        "fluffle.selections": "fluffle.aggregator.selections.registry:SELECTIONS",
+        "fluffle.triggers": "fluffle.aggregator.triggers.registry:TRIGGERS",
+        "fluffle.mechanisms": "fluffle.aggregator.mechanisms.registry:MECHANISMS",
+        "fluffle.partitions": "fluffle.schemas.data:PARTITIONS",
+        "fluffle.algorithms": "fluffle.schemas.algorithms:ALGORITHMS",
+        "fluffle.update_steps": "fluffle.schemas.steps:STEPS",
+        "fluffle.tasks": "fluffle.worker.tasks.registry:TASKS",
+        "fluffle.datasets": "fluffle.worker.datasets:RECIPES",
+    }
+)
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _HOMES:
+        raise AttributeError(f"fluffle has no {name!r}")
+    from importlib import import_module
+
+    return getattr(import_module(_HOMES[name]), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -1,0 +1,146 @@
+"""``fl.run`` and ``fl.load``."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fluffle.base import logs
+from fluffle.base.errors import OneLine
+from fluffle.config.sources import Source, resolve
+from fluffle.plugins.user_code import forget_changed
+from fluffle.results.frames import warn_of_missing
+from fluffle.results.run import Run
+from fluffle.results.run_folders import run_folder
+from fluffle.runner.launch import launch
+from fluffle.runner.placement import Placement
+from fluffle.schemas import Tensors, UserError
+from fluffle.sweeps.plan import is_sweep
+from fluffle.worker.tasks.origins import forget_logged
+from fluffle.worker.tasks.registry import data_at, given_data
+
+if TYPE_CHECKING:
+    from fluffle.monitor.tracking import Tracker
+
+#: Allows one run at a time. Keras and users' tasks draw from random generators that the whole
+#: process shares, so a second run could change the results of the first one.
+_ONE = threading.Lock()
+
+
+class Stopped(OneLine, KeyboardInterrupt):
+    """A run was interrupted and can be resumed. ``.run`` is the unfinished run."""
+
+    def __init__(self, run: Run) -> None:
+        versions = run.experiment.experiment.versions
+        super().__init__(
+            f"Stopped at version {run.summary['versions']} of {versions}. "
+            f"To continue, repeat the call with out={str(run.folder)!r}."
+        )
+        self.run = run
+
+
+def run(
+    source: Source = {},  # noqa: B006 never changed
+    /,
+    *,
+    out: str | Path | None = None,
+    clock: str = "real",
+    broker: str = "embedded",
+    workers: int = 0,
+    slots: int = 0,
+    initial: str | Path | Tensors | None = None,
+    data: str | Path | None = None,
+    code: str | Path | None = None,
+    trackers: Sequence[Tracker] = (),
+    progress: bool = True,
+    **overrides: Any,
+) -> Run:
+    """Run or resume an experiment; returns the run.
+
+    source: an experiment file, a dict of its tables, or an ``Experiment``.
+    out: the run folder. If this folder contains an unfinished run of this experiment, the run is
+    resumed. A finished run is returned as it is. Default: ``runs/NAME-DATE-TIME``.
+    clock, broker, workers, slots, initial, data: as for ``fluffle run``. ``initial`` may also be
+        arrays from ``Run.weights``.
+    code: the folder of the experiment's Python files. Default: the experiment file's folder.
+    progress: whether to show the run's progress in a terminal or a notebook.
+    overrides: settings by key: ``quorum=5``, ``**{"task.name": "mnist-cnn"}``. ``None`` removes a
+        key. ``task``, ``strategy``, ``algorithm`` and ``partition`` also accept a class.
+
+    Raises: UserError with a line that names the cause and the remedy; Stopped (a
+    KeyboardInterrupt) after Ctrl-C. The same call then resumes the run.
+    """
+    from fluffle.aggregator.run_context import RunContext
+    from fluffle.monitor.display import Display
+
+    warn_of_missing()
+    resolved = resolve(source, overrides, None if code is None else Path(code))
+    if (workers or broker != "embedded") and resolved.is_here:
+        raise UserError(
+            "This Python process defines a class that the experiment uses, and workers in other "
+            "processes cannot load it. Move the class to a file, such as my_task.py, and pass "
+            "'my_task.py:MyTask' instead of the class. Or remove the arguments broker and workers."
+        )
+    if not isinstance(initial, str | Path | Mapping | None):
+        raise UserError(
+            f"initial must be a file or the result of Run.weights, not a {type(initial).__name__}. "
+            "To begin with a model in memory, save it with model.save('model.keras'), and pass "
+            "initial='model.keras'."
+        )
+    name = resolved.experiment.experiment.name
+    with (
+        run_folder(Path(out) if out else None, name) as folder,
+        _alone(),
+        data_at(None if data is None else Path(data)),
+        logs.installed("info", "text") if progress and not logs.are_installed() else nullcontext(),
+        Display(name, quiet=not progress) as display,
+    ):
+        summary = launch(
+            RunContext(resolved.experiment, folder, code=resolved.code, clock=clock),
+            display,
+            Placement(broker, workers=workers, slots=slots),
+            initial=Path(initial) if isinstance(initial, str | Path) else initial,
+            trackers=trackers,
+        )
+        made = Run(folder, code=resolved.code, data=given_data())
+    if summary["status"] == "stopped":
+        raise Stopped(made)
+    if summary["status"] == "failed":
+        raise UserError(f"The run failed: {summary['detail']}")
+    return made
+
+
+@contextmanager
+def _alone() -> Iterator[None]:
+    """Inside this context, no other run can start in this process. Raises: UserError."""
+    if not _ONE.acquire(blocking=False):
+        raise UserError(
+            "This process is already running an experiment. Wait until the experiment ends, or "
+            "start another process."
+        )
+    try:
+        forget_changed()
+        yield
+    finally:
+        forget_logged()
+        _ONE.release()
+
+
+def load(
+    folder: str | Path, *, code: str | Path | None = None, data: str | Path | None = None
+) -> Run:
+    """Open the run in this folder.
+
+    code: the folder of the task's file, which is needed to build the run's model.
+    data: the place of the task's data, if they were moved after the run.
+    Raises: UserError.
+    """
+    if is_sweep(Path(folder)):
+        raise UserError(
+            f"{folder} contains a sweep. fl.Sweep({str(folder)!r}) opens all of its runs."
+        )
+    return Run(folder, code=code or os.environ.get("FLUFFLE_TASK"), data=data)

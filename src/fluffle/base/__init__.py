@@ -1,0 +1,1 @@
+"""What all other packages use: errors, safe files, units, logs and terminals."""

@@ -1,0 +1,59 @@
+"""The entry point of the command line. This module handles Ctrl-C before it imports anything
+large.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+from typing import TYPE_CHECKING, NoReturn
+
+if TYPE_CHECKING:
+    from fluffle.base.errors import UserError
+
+
+def main() -> None:
+    """Run the typed command. For an error that the user can correct, print one line and exit with
+    code 2.
+    """
+    try:
+        _main()
+    except KeyboardInterrupt:
+        sys.exit(130)
+
+
+def _main() -> None:
+    from fluffle.base.terminal import takes_all_text
+
+    for stream in (sys.stdout, sys.stderr):
+        takes_all_text(stream)
+
+    gc.disable()  # imports make many objects, but hardly any garbage
+    from fluffle.base.errors import UserError
+    from fluffle.commands.app import app
+
+    gc.freeze()
+    gc.enable()
+    try:
+        try:
+            app()
+        finally:
+            if sys.stdout is not None:
+                sys.stdout.flush()  # otherwise Python does this at exit, and prints its own error
+    except UserError as error:
+        _end(error)
+    except OSError as error:
+        from fluffle.aggregator.ledger.disk import is_of_the_disk
+
+        if not is_of_the_disk(error):
+            raise
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Python flushes stdout once more at exit
+        _end(UserError(f"Cannot write {error.filename or 'the output'}: {error.strerror}"))
+
+
+def _end(error: UserError) -> NoReturn:
+    from fluffle.base.logs import last_line
+
+    print(last_line(str(error)), file=sys.stderr)
+    sys.exit(error.exit_code)

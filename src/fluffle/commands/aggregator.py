@@ -1,0 +1,135 @@
+"""``fluffle aggregator``: leads a run in its own process."""
+
+from __future__ import annotations
+
+import logging
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fluffle.base.errors import UserError
+from fluffle.base.memory import peak_memory
+from fluffle.base.sizes import MB
+from fluffle.commands import options
+
+_log = logging.getLogger(__name__)
+
+#: The heartbeat with --replicate, in seconds. If a host fails silently, another host replaces it
+#: after three times the heartbeat.
+_REPLICATED_HEARTBEAT_S = 2
+
+
+@options.secure
+def aggregator(
+    file: options.ExperimentFile,
+    url: options.BrokerUrl,
+    out: Annotated[Path, typer.Option()],
+    settings: options.Settings = None,
+    federation: str = "fluffle",
+    initial: Path | None = None,
+    stay: Annotated[bool, typer.Option("--stay")] = False,
+    replicate: Annotated[bool, typer.Option("--replicate")] = False,
+    connect_timeout: float = 30.0,
+    metrics_port: options.MetricsPort = None,
+    metrics_address: str = "127.0.0.1",
+    tensorboard: Path | None = None,
+    mlflow: options.MLflowUri = None,
+    wandb: options.WandbDir = None,
+    tracker: options.Trackers = None,
+    json: options.Json = False,
+) -> None:
+    """Lead a run: collect the clients' updates, and combine them into new versions of the model.
+
+    out: Run folder. If this folder contains a run, the run is resumed.
+    stay: After the run, continue to serve metrics until SIGTERM arrives (for Kubernetes).
+    replicate: Keep a copy of the run on every host that runs this command. The broker sends the
+        copies.
+    """
+    from fluffle.aggregator.replication.replica import Replica
+    from fluffle.aggregator.run_context import RunContext
+    from fluffle.aggregator.service import AggregatorService
+    from fluffle.aggregator.strategies.registry import make_strategy
+    from fluffle.base.signals import stopping
+    from fluffle.broker.admin.consumer_timeout import warn_if_too_short
+    from fluffle.broker.rabbitmq.broker import HEARTBEAT_S
+    from fluffle.broker.tracing import traced
+    from fluffle.commands.service import connect, may_leave_early, metrics_at, wait_for_signal
+    from fluffle.commands.summary import STOPPED, exit_as, print_json
+    from fluffle.config.device_files import check_travels
+    from fluffle.config.lookup import load_source
+    from fluffle.helper.service import check_helper_key
+    from fluffle.monitor.metrics import AggregatorMetrics
+    from fluffle.monitor.tracking import tracked, trackers
+    from fluffle.results.run_folders import check_folder, read_summary
+    from fluffle.runner.initial_weights import check_began_with, initial_weights
+    from fluffle.schemas import transforms
+    from fluffle.worker.tasks.registry import check_name
+
+    experiment, code = load_source(file, settings or [], os.environ)
+    run = RunContext(experiment, out, code=code)
+    make_strategy(experiment, code)  # fail now if it cannot be loaded
+    transforms.check(experiment.update or (), code)
+    check_name(experiment.task.name)
+    followed = trackers(tensorboard, mlflow, tracker or [], wandb)
+    check_travels(experiment)
+    check_helper_key(experiment)
+    check_folder(out)
+    if replicate and experiment.aggregation.keep_updates:
+        raise UserError(
+            "--replicate copies the run through the broker, but the broker cannot keep every "
+            "update. Remove --replicate, or set aggregation.keep_updates = false."
+        )
+    if initial is not None:
+        run = replace(run, initial=initial_weights(initial, experiment, code))
+        check_began_with(run)
+    heartbeat_s = _REPLICATED_HEARTBEAT_S if replicate else HEARTBEAT_S
+    broker = connect(url, federation, "aggregator", connect_timeout, heartbeat_s)
+    with (
+        metrics_at(metrics_address, metrics_port, "aggregator", federation) as (registry, ready),
+        traced("aggregator", federation) as tracing,
+    ):
+        if tracing.on and experiment.samples_secretly:
+            raise UserError(
+                "privacy.sampling keeps the selection of clients secret, but traces would reveal "
+                "the selection. Unset OTEL_EXPORTER_OTLP_ENDPOINT, or set OTEL_SDK_DISABLED=true."
+            )
+        may_leave_early(STOPPED)
+        metrics = AggregatorMetrics(registry, out, federation)
+        _log.info(
+            "connecting to RabbitMQ and preparing its queues. Over a slow network, this can take "
+            "a minute."
+        )
+        port = broker.aggregator(out)
+        ready.waits = port.waits
+        warn_if_too_short(experiment, port)
+        replica = Replica(out, port.log) if replicate else None
+        run = replace(run, tracing=tracing)
+        service = AggregatorService(run, port, replica=replica, observers=[metrics])
+        metrics.service = service
+        try:
+            with stopping(service.stop), tracked(service, followed):
+                outcome = service.run()
+            if stay and outcome != "stopped":
+                wait_for_signal(outcome)
+        finally:
+            port.close()
+            if replica is not None:
+                replica.close()
+    led = service.coordinator is not None or service.outcome is not None
+    found_finished = service.coordinator is None and outcome == "finished"
+    summary = read_summary(out, round(peak_memory() / MB, 1), led)
+    _log.info("%s: %s", outcome, out)
+    if found_finished:
+        _log.info(
+            "The run in this folder has already finished, so nothing was done. To continue the "
+            "run, increase experiment.versions. To start a new run, choose another --out (with "
+            "Compose: RUN=NAME)."
+        )
+    if json:
+        print_json(summary)
+    if outcome == "stopped":
+        raise typer.Exit(STOPPED)
+    exit_as(summary)

@@ -1,0 +1,21 @@
+"""``fluffle backup``: copies a run folder, even while its run is active."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import typer
+
+
+def backup(folder: Path, to: Path) -> None:
+    """Copy a run, even while its aggregator works. The command then checks the copy, as fluffle
+    verify does.
+
+    to: The new folder.
+    """
+    from fluffle.aggregator.ledger.damage import blamed
+    from fluffle.results.backup import back_up
+
+    with blamed(folder):
+        version = back_up(folder, to)
+    typer.echo(f"{to} contains the run up to version {version}")

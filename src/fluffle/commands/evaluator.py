@@ -1,0 +1,54 @@
+"""``fluffle evaluator``: measures versions of the global model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fluffle.commands import options
+
+
+@options.secure
+def evaluator(
+    url: options.BrokerUrl,
+    name: str = "",
+    federation: str = "fluffle",
+    stay: bool = False,
+    task: str | None = None,
+    data: options.Data = None,
+    connect_timeout: float = 30.0,
+    metrics_port: options.MetricsPort = None,
+    metrics_address: str = "127.0.0.1",
+    parent: options.Parent = 0,
+    run: options.OnlyRun = "",
+    state: Path | None = None,
+) -> None:
+    """Measure versions of the global model on held-out examples.
+
+    state: The folder that the workers got with --state. Only an ArrayTask that evaluates with the
+    state of clients needs this folder. Default: the same folder as for workers.
+    """
+    from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
+    from fluffle.monitor.metrics import EvaluatorMetrics
+
+    options.use_task(task, data, 1)
+    name = name or default_name("evaluator")
+    broker = connect(url, federation, name, connect_timeout)
+    with metrics_at(metrics_address, metrics_port, "evaluator", federation) as (registry, ready):
+        from fluffle.worker.engines.runtime import configure
+        from fluffle.worker.services.client_state import ClientStates, state_folder
+        from fluffle.worker.services.evaluator import EvaluatorService
+
+        may_leave_early()
+        configure(1)
+        measured = EvaluatorMetrics(registry)
+        port = broker.worker(name, 0)
+        ready.waits = port.waits
+        service = EvaluatorService(
+            port,
+            name,
+            stay=stay,
+            run_id=run,
+            states=ClientStates(state or state_folder(), memory_bytes=0),
+            on_evaluation=measured.on_evaluation,
+        )
+        serve(service, port.close, parent)

@@ -1,0 +1,37 @@
+"""``fluffle export``: writes a run's results for other programs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fluffle.commands import options
+
+
+def export(
+    folder: Path,
+    kind: Annotated[str, typer.Option("--format")] = "keras",
+    version: str = "last",
+    out: Path | None = None,
+    client: str | None = None,
+    task: str | None = None,
+    data: options.Data = None,
+) -> None:
+    """Write a run's model for Keras, TensorFlow or NumPy, or its metrics as a table.
+
+    kind: Weights as keras, saved_model or npz; metrics as csv or jsonl.
+    version: The version: last, best (the best evaluated version) or a number.
+    out: Output path. Default: in the run folder, such as model.keras.
+    client: Export this client's own model. Only for runs in which clients keep weights
+        (weights.keep).
+    """
+    from fluffle.base.logs import to_stderr, written_by
+    from fluffle.results import export as exports
+
+    if kind in ("keras", "saved_model"):
+        options.use_task(task, data, 1)
+    with written_by(to_stderr):  # stdout contains only the path
+        path = exports.export(folder, kind, version, out, client)
+    typer.echo(path)

@@ -1,0 +1,90 @@
+"""Runs one site with its own data, for ``fluffle site join`` and ``fluffle worker --client-id``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
+from fluffle.commands import options
+from fluffle.commands.service import connect, may_leave_early, metrics_at, serve
+from fluffle.monitor.metrics import WorkerMetrics
+from fluffle.plugins.registry import FOLDER
+from fluffle.schemas import Experiment, UserError
+from fluffle.worker.engines.runtime import configure, import_ahead
+from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.service import ResidentService
+from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.registry import class_in_file
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteOptions:
+    """The options with which an operator starts a site."""
+
+    client: str
+    url: str
+    federation: str
+    task: str | None
+    data: Path | None
+    #: The folder for the state that the site keeps between two trainings, such as personal layers.
+    state: Path
+    #: The address and port at which the site serves its metrics. Port None: it serves none.
+    metrics: tuple[str, int | None]
+    stay: bool = False
+    #: The time limit for the first connection to the broker, in seconds. Default: no limit.
+    connect_timeout: float | None = None
+    #: The id of a process. When this process ends, the site stops, too. 0: no process.
+    parent: int = 0
+
+    def check(self) -> None:
+        """Raises: UserError if these options do not describe a site."""
+        try:
+            Experiment.model_validate({"participation": {"residents": [self.client]}})
+        except ValidationError:
+            raise UserError(
+                f"--client-id {self.client}: use up to 64 letters, digits, hyphens and "
+                "underscores, but not only digits"
+            ) from None
+        if self.task is None and FOLDER not in os.environ:
+            raise UserError(
+                "A site needs its own copy of the task's file. Pass --task FILE.py:Class, or set "
+                f"{FOLDER} to the folder that contains the file."
+            )
+
+
+def reside(site: SiteOptions, gated: Callable[[RabbitMQWorkerPort], Gate]) -> None:
+    """Take part in runs until they end, or a signal arrives. Raises: UserError.
+
+    gated: a function that puts the site's ``Gate`` between the site and its connection to the
+        broker.
+    """
+    options.use_task(site.task, site.data, 1)
+    broker = connect(site.url, site.federation, site.client, site.connect_timeout)
+    with metrics_at(*site.metrics, "site", site.federation) as (registry, ready):
+        may_leave_early()
+        configure(1)
+        import_keras_ahead(site.task)
+        port = broker.worker(site.client, 0)
+        ready.waits = port.waits
+        gate, metrics = gated(port), WorkerMetrics(registry, 1)
+        service = ResidentService(
+            gate,
+            site.client,
+            stay=site.stay,
+            states=ClientStates(site.state, memory_bytes=0),
+            on_model=metrics.on_model,
+            on_turn=metrics.on_turn,
+        )
+        serve(service, gate.close, site.parent)
+
+
+def import_keras_ahead(task: str | None) -> None:
+    """If the task needs Keras, import it before the first model arrives."""
+    if task is None or not issubclass(class_in_file(task), ArrayTask):
+        import_ahead()

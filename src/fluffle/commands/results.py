@@ -1,0 +1,65 @@
+"""``fluffle results``: the results of runs as a table, for other programs and for papers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fluffle.base.errors import UserError
+from fluffle.base.outputs import may_replace
+from fluffle.commands import options
+from fluffle.commands.sweep import Target
+
+
+def results(
+    context: typer.Context,
+    folders: list[Path],
+    kind: Annotated[str, typer.Option("--format")] = "csv",
+    out: Path | None = None,
+    over_seeds: Annotated[bool, typer.Option("--over-seeds")] = False,
+    columns: Annotated[str | None, typer.Option(metavar="A,B,…")] = None,
+    caption: Annotated[bool, typer.Option("--caption")] = False,
+    names: options.Names = None,
+    target: Target = None,
+    json: options.OneObject = False,
+) -> None:
+    """Write a table with a row for each run: its results, and the settings that differ between
+    runs.
+
+    folders: Folders of runs or sweeps, or a folder that contains runs.
+    kind: csv, parquet, json, latex (booktabs) or markdown.
+    out: Output file. Default: stdout.
+    over_seeds: Write one row for each setting, with mean and standard deviation over its seeds.
+    columns: The results to show beside the settings, such as accuracy,time_s. Default: all results;
+    with latex or markdown, only the accuracy and the time.
+    caption: With latex or markdown: add a caption that names the seeds and settings. LaTeX then
+        chooses where the table stands on the page.
+    json: The same as --format json.
+    """
+    from fluffle.base.logs import to_stderr, written_by
+    from fluffle.results.run import Run
+    from fluffle.sweeps import results as made
+
+    context.with_resource(written_by(to_stderr))
+    kind = "json" if json else kind
+    if kind not in made.SUFFIXES:
+        raise UserError(f"--format {kind}: choose {', '.join(made.SUFFIXES)}")
+    if caption and kind not in ("latex", "markdown"):
+        raise UserError(f"--format {kind} has no caption. Remove --caption, or choose latex.")
+    rows = made.rows_of(folders, target)
+    if not rows:
+        raise UserError("There are no results yet: no run in these folders has a version.")
+    if names:
+        rows = made.with_names(rows, names)
+    if over_seeds or kind in ("latex", "markdown"):
+        made.warn_of_unlike(rows)
+    text_of = made.caption_of(rows, Run(rows[0]["run"]), over_seeds) if caption else ""
+    if over_seeds:
+        rows = made.over_seeds(rows, made.settings_in(rows))
+    if out is not None:
+        may_replace(out, [made.SUFFIXES[kind]], "--out")
+    wanted = [name.strip() for name in columns.split(",")] if columns else []
+    text = made.write_rows(rows, kind, out, wanted=wanted, target=target, caption=text_of)
+    typer.echo(out if text is None else text, nl=text is None)

@@ -1,0 +1,107 @@
+"""``fluffle run``: runs a whole experiment in one command."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any
+from urllib.parse import urlsplit
+
+import typer
+
+from fluffle.base.invocation import to_paste
+from fluffle.commands import options
+from fluffle.commands.summary import STOPPED, exit_as, print_json
+
+_log = logging.getLogger(__name__)
+
+
+@options.secure
+def run(
+    context: typer.Context,
+    file: options.ExperimentFile,
+    url: options.AnyBroker = "embedded",
+    clock: str = "real",
+    workers: Annotated[int, typer.Option(min=0)] = 0,
+    slots: Annotated[int, typer.Option(min=0)] = 0,
+    out: Path | None = None,
+    settings: options.Settings = None,
+    initial: Path | None = None,
+    data: options.Data = None,
+    federation: str = "fluffle",
+    connect_timeout: float = 30.0,
+    tensorboard: Path | None = None,
+    mlflow: options.MLflowUri = None,
+    wandb: options.WandbDir = None,
+    tracker: options.Trackers = None,
+    json: options.Json = False,
+) -> None:
+    """Run an experiment, or resume it.
+
+    To run your own task with default settings, write my_task.py:MyTask instead of a file.
+
+    workers: The number of worker processes. 0: clients train in threads of this process.
+    slots: The number of clients that train at the same time in each worker. 0: as many as the cores
+        allow.
+    out: Run folder. If this folder contains a run of this experiment, the run is resumed.
+    """
+    from fluffle.aggregator.run_context import RunContext
+    from fluffle.config.lookup import load_source
+    from fluffle.monitor.display import Display, print_summary
+    from fluffle.monitor.tracking import trackers
+    from fluffle.results.run_folders import run_folder
+    from fluffle.runner.launch import launch
+    from fluffle.runner.placement import Placement
+    from fluffle.worker.tasks.registry import data_at
+
+    experiment, code = load_source(file, settings or [], os.environ)
+    url = options.broker_for(context, url, clock)
+    followed = trackers(tensorboard, mlflow, tracker or [], wandb)
+    name = experiment.experiment.name
+    with run_folder(out, name) as folder, data_at(data), Display(name, quiet=json) as display:
+        summary = launch(
+            RunContext(experiment, folder, code=code, clock=clock),
+            display,
+            Placement(url, federation, connect_timeout, workers, slots),
+            initial=initial,
+            trackers=followed,
+        )
+        display.rest()
+        if json:
+            print_json(summary)
+        else:
+            print_summary(display.console, summary, folder)
+        if summary["status"] == "stopped":
+            raise to_resume(context, folder)
+    exit_as(summary)
+
+
+def to_resume(context: typer.Context, folder: Path) -> typer.Exit:
+    """Log the command that resumes this run. Returns the exception that the caller raises."""
+    again = to_paste(*command_words(context, without="out"), "--out", folder)
+    _log.warning("Stopped. To resume: %s", again)
+    return typer.Exit(STOPPED)
+
+
+def command_words(context: Any, without: str) -> Iterator[str]:
+    """Yields the words of this command line. Each option has its main name. A URL that contains
+    a password is replaced by the word URL. without: the name of an option to leave out.
+    """
+    if context.parent is not None:
+        yield from command_words(context.parent, without)
+        yield str(context.info_name)
+    for parameter in context.command.params:
+        source = context.get_parameter_source(str(parameter.name))
+        value = context.params.get(str(parameter.name))
+        if parameter.name == without or source is None or source.name != "COMMANDLINE":
+            continue
+        for one in value if isinstance(value, list | tuple) else [value]:
+            if parameter.param_type_name == "argument":
+                yield str(one)
+            elif isinstance(one, bool):
+                yield parameter.opts[0] if one else parameter.secondary_opts[0]
+            else:
+                secret = parameter.name == "url" and urlsplit(str(one)).password
+                yield from (parameter.opts[0], "URL" if secret else str(one))

@@ -1,0 +1,45 @@
+"""``fluffle show``: shows the contents of a run folder in a few lines."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fluffle.commands import options
+from fluffle.commands.summary import print_json
+
+
+def show(folder: Path, json: options.OneLine = False) -> None:
+    """Show a run's status, its settings that are not defaults, and its software versions."""
+    from rich.console import Console
+
+    from fluffle.aggregator.ledger.record import read_environments
+    from fluffle.config.differences import not_defaults, shown
+    from fluffle.monitor.display import in_two_columns, readable, with_detail
+    from fluffle.results.run import Run
+
+    run = Run(folder)
+    summary = run.summary
+    environments = read_environments(folder)
+    settings = not_defaults(run.experiment)
+    if json:
+        about = {"summary": summary, "clock": run.clock, "settings": settings}
+        print_json(about | {"environments": environments})
+        return
+    rejected = sum(summary["updates_rejected"].values())
+    lost = f"{rejected:,} rejected, {summary['failures']:,} failures"
+    virtual_s = summary["virtual_s"]
+    time = f"{summary['wall_s']:,.1f} s" if virtual_s is None else f"{virtual_s:,.1f} s (virtual)"
+    rows = [
+        ("run", summary["run_id"]),
+        ("status", with_detail(summary)),
+        ("clock", run.clock),
+        ("versions", f"{summary['versions']:,}"),
+        ("updates", f"{summary['updates_counted']:,} counted, {lost}"),
+        *readable(summary["metrics"]),
+        ("time", time),
+        *[(name, shown(value)) for name, value in settings.items()],
+    ]
+    for found in environments:
+        packages = ", ".join(f"{k} {v}" for k, v in found.get("packages", {}).items())
+        rows.append((f"since {found.get('since')}", f"Python {found.get('python')}, {packages}"))
+    Console(highlight=False).print(in_two_columns(rows))

@@ -1,0 +1,349 @@
+"""``fluffle site``: sets up a site from an invitation, and runs it under its own policy."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Annotated
+from urllib.parse import unquote, urlsplit
+
+import typer
+from filelock import FileLock, Timeout
+
+from fluffle.base.errors import UserError, needs
+from fluffle.base.outputs import may_replace
+from fluffle.commands import broker, options
+from fluffle.sites.folder import AUDIT, PASSWORD, POLICY, SITE, Invitation, SiteFolder, write_file
+
+if TYPE_CHECKING:
+    from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
+    from fluffle.worker.site.gate import Gate
+
+_log = logging.getLogger(__name__)
+
+app = typer.Typer(help="Run a site, or invite one.", no_args_is_help=True)
+
+Folder = Annotated[Path, typer.Argument(help="The site's folder.")]
+#: How long `fluffle site leave` waits for the site to stop, in seconds.
+_LEAVE_S = 60.0
+
+
+@app.command(cls=options.Command)
+def invite(
+    name: str,
+    url: Annotated[str, typer.Option("--broker")],
+    passwords: Annotated[Path | None, typer.Argument()] = None,
+    certificate: Annotated[bool, typer.Option("--certificate")] = False,
+    out: Path | None = None,
+    policy: Path | None = None,
+    ca: Path | None = None,
+    redraw: Annotated[bool, typer.Option("--redraw")] = False,
+    federation: str = "fluffle",
+    vhost: str = "",
+    api: broker.Api = "",
+    api_password_file: broker.ApiPassword = None,
+    tls_ca: broker.TlsCa = None,
+) -> None:
+    """Create a site's user on the broker, and an invitation: a file with everything that the site
+    needs to connect.
+
+    With --api, the user is created at once; otherwise the command prints the rabbitmqctl lines.
+    Without --certificate, the file contains the site's password: send it over a secure channel.
+
+    name: The site's client id.
+    url: The broker's address for the site: amqps://host/vhost.
+    passwords: The folder that `fluffle broker users` filled with passwords.
+    certificate: Use a certificate instead of a password. The site creates the key and keeps it.
+    out: Default: NAME.invitation.json.
+    policy: A policy file for the invitation. The site starts with this policy and may change it.
+    ca: The CA certificate of the broker (PEM). If --tls-ca is not set, this certificate also
+    verifies the management API.
+    redraw: Create a new password for the site.
+    vhost: RabbitMQ's virtual host. Default: the virtual host in --broker.
+    """
+    from fluffle.broker.admin.definitions import definitions_of
+    from fluffle.broker.admin.permissions import of_resident
+    from fluffle.broker.topology import Topology
+    from fluffle.worker.site.policy import SitePolicy
+
+    broker.check_site_name(name)
+    parts = urlsplit(url)
+    if parts.scheme not in ("amqp", "amqps") or not parts.hostname or "@" in parts.netloc:
+        raise UserError("--broker must look like amqps://broker.example.org/%2F, without a user")
+    if certificate and (parts.scheme != "amqps" or passwords is not None or redraw):
+        raise UserError(
+            "A site with --certificate connects through TLS and has no password. Give a --broker "
+            "that begins with amqps://, and remove PASSWORDS and --redraw."
+        )
+    if not certificate and passwords is None:
+        raise UserError(
+            "The argument PASSWORDS is missing. Name a folder for passwords, or use --certificate "
+            "instead of a password."
+        )
+    vhost = vhost or unquote(parts.path[1:]) or "/"
+    file = out or Path(f"{name}.invitation.json")
+    may_replace(file, [".json"], "--out")
+    if policy is not None:
+        SitePolicy.read(policy)
+    try:
+        authority = ca.read_text() if ca else ""
+        begin = policy.read_text(encoding="utf-8") if policy else ""
+    except OSError as error:
+        raise UserError(f"Cannot read {error.filename}: {error.strerror}") from None
+    words = {name: ""}
+    if passwords is not None:
+        words = broker.keep_passwords(passwords, [name], redraw=[name] if redraw else [])
+    rights = {name: of_resident(Topology(federation), name)}
+    if api:
+        from fluffle.broker.admin.management import Management
+        from fluffle.broker.admin.users import beside_others
+
+        management = Management(api, api_password_file, tls_ca or ca)
+        tables = definitions_of([federation], vhost, rights, words, sites=[name])
+        management.take(beside_others(management, tables, words, [name] if redraw else ()))
+    else:
+        broker.print_site(passwords, name, vhost, rights[name], redraw)
+    named = parts._replace(netloc=f"{name}@{parts.netloc}").geturl()
+    Invitation(name, named, federation, words[name], authority, begin, certificate).write(file)
+    if redraw and passwords is not None:
+        typer.echo(
+            f"{name} has a new password, which {file} contains. Copy the password into the site's "
+            "folder, to the file 'password'. A running site then uses the new password without a "
+            "restart.",
+            err=True,
+        )
+        return
+    way = "" if certificate else " over a secure channel"
+    typer.echo(
+        f"Send {file} to {name}{way}. Add {name} to participation.residents, and start the "
+        "aggregator again.",
+        err=True,
+    )
+
+
+@app.command(cls=options.Command)
+def init(
+    invitation: Path,
+    folder: Folder,
+    service: Annotated[str, typer.Option(metavar="compose|systemd|kubernetes")] = "",
+) -> None:
+    """Create a site's folder from an invitation: settings, a policy to edit, and a password or
+    key.
+
+    invitation: The file from the coordinator.
+    service: Also write files for a service that keeps the site running, even after a restart of the
+        machine.
+    """
+    from fluffle.sites.service import WRITERS, data_in
+
+    data = data_in(service) if service else ""
+    invited = Invitation.read(invitation)
+    site = SiteFolder.make(folder, invited, data)
+    if invited.certificate:
+        _ask(site)
+    allow = f"and write into {folder / POLICY} what may leave the site."
+    if data:  # these paths exist in the container, not on this machine
+        typer.echo(
+            f"{site.name}: copy the task's file into {folder}, write its name into {SITE}, {allow}"
+        )
+    else:
+        typer.echo(
+            f"{site.name}: write the paths of the task and of the data into {folder / SITE}, "
+            f"{allow} Then run fluffle site check {folder}"
+        )
+    if service:
+        typer.echo(WRITERS[service](site))
+
+
+@app.command(cls=options.Command)
+def request(folder: Folder) -> None:
+    """Create a new key in the site's folder, and a request for its certificate."""
+    _ask(SiteFolder.read(folder))
+
+
+@app.command(cls=options.Command)
+def accept(folder: Folder, certificate: Path) -> None:
+    """Install the certificate and its key. A running site starts to use the new certificate by
+    itself.
+
+    certificate: The certificate from the coordinator.
+    """
+    site = SiteFolder.read(folder)
+    until = _keys().accept(folder, site.name, certificate)
+    typer.echo(f"{site.name}: uses the new certificate, which is valid until {until:%Y-%m-%d}")
+    if (folder / PASSWORD).exists():
+        typer.echo(
+            f"The site also sends the password in {folder / PASSWORD}. If the broker accepts the "
+            "certificate alone, delete this file."
+        )
+
+
+@app.command(cls=options.Command)
+def authority(folder: Path) -> None:
+    """Create an authority for sites' certificates: a key, and the certificate for RabbitMQ.
+
+    folder: A new folder; keep it offline.
+    """
+    keys = _keys()
+    keys.make_authority(folder)
+    typer.echo(
+        f"{folder / keys.AUTHORITY}: write this path into rabbitmq.conf as "
+        f"ssl_options.cacertfile\n{folder / keys.AUTHORITY_KEY}: keep it offline. With this key, "
+        "anyone can pretend to be any site."
+    )
+
+
+@app.command(cls=options.Command)
+def sign(
+    name: str,
+    request: Path,
+    ca: Annotated[Path, typer.Option()],
+    ca_key: Annotated[Path, typer.Option()],
+    days: Annotated[int, typer.Option(min=1, max=3650)] = 365,
+    out: Path | None = None,
+) -> None:
+    """Sign a site's certificate. Before you send the certificate, ask the site for the hash of its
+    key, and compare this hash with the printed one.
+
+    name: The site's client id.
+    request: The request that the site sent: NAME.request.pem.
+    ca: The authority's certificate.
+    ca_key: The authority's key (PEM, unencrypted).
+    days: How many days the certificate is valid.
+    out: Default: NAME.pem.
+    """
+    broker.check_site_name(name)
+    keys, file = _keys(), out or Path(f"{name}.pem")
+    may_replace(file, [".pem"], "--out")
+    write_file(file, keys.sign(name, request, ca, ca_key, days))
+    typer.echo(f"Send {file} to {name}. Key (SHA-256): {keys.fingerprint(request)}")
+
+
+def _ask(site: SiteFolder) -> None:
+    keys = _keys()
+    file = keys.make_request(site.folder, site.name)
+    typer.echo(
+        f"Send {file} to the coordinator. When you receive the certificate, run fluffle site "
+        f"accept {site.folder} {site.name}.pem. Key (SHA-256): {keys.fingerprint(file)}"
+    )
+
+
+def _keys() -> ModuleType:
+    """Returns ``fluffle.sites.keys``. Raises: UserError if cryptography is not installed."""
+    with needs("secure", "Keys and certificates need cryptography"):
+        from fluffle.sites import keys as site_keys
+    return site_keys
+
+
+@app.command(cls=options.Command)
+def check(folder: Folder, experiment: Path | None = None) -> None:
+    """Train once on the site's data and show what would be sent. Nothing is sent.
+
+    experiment: The coordinator's experiment file. Default: a minimal experiment.
+    """
+    from fluffle.schemas.masking import signer_key
+    from fluffle.sites.trial import dry_run
+    from fluffle.worker.site.policy import SitePolicy
+
+    site = SiteFolder.read(folder).placed()
+    policy = SitePolicy.read(folder / POLICY)
+    sha256 = site.task_sha256()
+    typer.echo(f"task file: SHA-256 {sha256}")
+    if key := site.signing_key(create=True):
+        public = signer_key(key)
+        typer.echo(f"this site signs its updates for secure aggregation with the key {public}")
+    if objection := policy.objection_to_task(sha256):
+        raise UserError(objection)
+    options.use_task(site.task, Path(site.data) if site.data else None, 1)
+    for line in dry_run(site, policy, experiment):
+        typer.echo(line)
+
+
+@app.command(cls=options.Command)
+def join(
+    folder: Folder,
+    stay: bool = False,
+    metrics_port: options.MetricsPort = None,
+    metrics_address: str = "127.0.0.1",
+) -> None:
+    """Train on the site's data until the run ends. The site sends only what its policy allows."""
+    site = SiteFolder.read(folder).placed()
+    try:
+        lock = FileLock(folder / ".lock").acquire(timeout=0)
+    except Timeout:
+        raise UserError(
+            f"{site.name} has already joined. To stop the site, run fluffle site leave {folder}"
+        ) from None
+    except OSError as error:
+        raise UserError(f"Cannot write {folder / '.lock'}: {error.strerror}") from None
+    with lock:
+        try:
+            write_file(folder / "pid", str(os.getpid()))
+            _join(site, stay, (metrics_address, metrics_port))
+        finally:
+            (folder / "pid").unlink(missing_ok=True)
+
+
+@app.command(cls=options.Command)
+def leave(folder: Folder) -> None:
+    """Stop the site that `fluffle site join` started. The site first sends its finished
+    messages.
+    """
+    site = SiteFolder.read(folder)
+    lock = FileLock(folder / ".lock")
+    deadline = time.monotonic() + _LEAVE_S
+    signalled = False
+    while time.monotonic() < deadline:
+        try:
+            with lock.acquire(timeout=0.5):
+                typer.echo(f"{site.name} has left" if signalled else f"{site.name} had not joined")
+                return
+        except Timeout:
+            if not signalled:  # a site that is starting or ending has no pid there
+                with suppress(FileNotFoundError, ValueError, ProcessLookupError):
+                    os.kill(int((folder / "pid").read_text()), signal.SIGTERM)
+                    signalled = True
+        except OSError as error:
+            raise UserError(f"Cannot stop {site.name}: {error.strerror}") from None
+    raise UserError(f"{site.name} did not stop within {_LEAVE_S:.0f} s.")
+
+
+def _join(joined: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> None:
+    from fluffle.commands.reside import SiteOptions, reside
+    from fluffle.worker.services.client_state import STATES
+    from fluffle.worker.site.audit import AuditLog
+    from fluffle.worker.site.gate import Gate
+    from fluffle.worker.site.policy import SitePolicy
+
+    site = SiteOptions(
+        client=joined.name,
+        url=joined.url,
+        federation=joined.federation,
+        task=joined.task,
+        data=Path(joined.data) if joined.data else None,
+        state=joined.folder / STATES,
+        metrics=metrics,
+        stay=stay,
+    )
+    site.check()
+    policy = SitePolicy.read(joined.folder / POLICY)
+    if objection := policy.objection_to_task(joined.task_sha256()):
+        raise UserError(objection)
+    audit = AuditLog(joined.folder / AUDIT)
+
+    def gated(port: RabbitMQWorkerPort) -> Gate:
+        if policy.traffic.bytes_a_second is not None:
+            port.pace(policy.traffic.bytes_a_second)
+        return Gate(port, policy, audit, signing_key=joined.signing_key())
+
+    # If the user keeps this hash, a later check can show whether the log was replaced.
+    _log.info(f"the last hash in {audit.path} is {audit.head}")
+    try:
+        reside(site, gated)
+    finally:
+        _log.info(f"the last hash in {audit.path} is {audit.head}")

@@ -1,0 +1,211 @@
+"""``fluffle status``: shows a run's status and sites, from its folder, its broker, or both."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from fluffle.base.errors import UserError
+from fluffle.base.sizes import human_bytes
+from fluffle.commands import options
+from fluffle.commands.summary import print_json
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+#: RabbitMQ's error code -> the reason why something cannot be shown.
+_WHY_UNSEEN = {
+    "ACCESS_REFUSED": "not visible for this user: use the aggregator's user",
+    "NOT_FOUND": "missing, because no aggregator has led this federation yet",
+}
+
+
+@options.secure
+def status(
+    folder: Annotated[Path | None, typer.Argument()] = None,
+    url: Annotated[str, typer.Option("--broker", envvar="FLUFFLE_BROKER")] = "",
+    federation: str = "fluffle",
+    json: options.OneLine = False,
+) -> None:
+    """Show a run's status: its version, its aggregator, waiting messages, and each site.
+
+    The command only reads from the broker: it creates, takes and sends nothing.
+
+    folder: A run folder, on the aggregator's machine.
+    url: Read the status from this broker, from any machine.
+    """
+    from rich.console import Console
+
+    url = options.broker_of(url)
+    if folder is None and not url:
+        raise UserError("Give a run folder, a broker (--broker amqp://…), or both.")
+    found: dict[str, Any] = {}
+    if folder is not None:
+        found["run"] = of_folder(folder)
+    if url:
+        found["broker"] = of_broker(url, federation)
+    if json:
+        print_json(found)
+        return
+    console = Console(highlight=False)
+    if "run" in found:
+        _print_run(console, found["run"])
+    if "broker" in found:
+        _print_broker(console, found["broker"])
+
+
+def of_folder(folder: Path) -> dict[str, Any]:
+    """Returns the run's status from its ledger. Raises: UserError."""
+    from fluffle.aggregator.ledger.view import facts, opened
+    from fluffle.monitor.live.reading import glimpse_in
+    from fluffle.monitor.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
+
+    with opened(folder) as ledger:
+        now, best = facts(ledger), ledger.best()
+    status = now.status
+    live = glimpse_in(folder, now.run_id) if status == "running" else None
+    free = shutil.disk_usage(folder).free
+    return {
+        **{"run_id": now.run_id, "status": status, "detail": now.detail},
+        "versions": max(0, now.version),
+        "waits": (
+            "" if status == "finished" else why_no_room(free, max(_sizes_in(folder / "weights")))
+        )
+        or why_nobody_leads(status, live.at if live else None)
+        or (why_it_waits(live) if live else "")
+        or why_rejected(now.counted, now.rejected),
+        "of_versions": now.experiment.experiment.versions,
+        "made_at": now.made_at,
+        "updates_counted": now.counted,
+        "updates_rejected": now.rejected,
+        "failures": now.failures,
+        "dropouts": now.dropouts,
+        "metrics": now.of_model,
+        "best_version": best[0] if best else None,
+        "folder_bytes": sum(_sizes_in(folder)),
+        "free_bytes": free,
+        "sites": [asdict(site) for site in now.sites],
+    }
+
+
+def _sizes_in(folder: Path) -> list[int]:
+    """Returns the sizes of all files in the folder. Files may disappear meanwhile."""
+    found = [0]
+    for place, _, names in os.walk(folder):
+        for name in names:
+            with suppress(FileNotFoundError):
+                found.append(os.stat(os.path.join(place, name)).st_size)
+    return found
+
+
+def of_broker(url: str, federation: str) -> dict[str, Any]:
+    """Returns the status from the broker, for a user who can only read. Raises: UserError."""
+    from fluffle.broker.admin.inspection import inspect_federation, last_glimpse
+    from fluffle.monitor.standstill import why_it_waits, why_nobody_leads
+
+    view, live = inspect_federation(url, federation), last_glimpse(url, federation)
+    newest = view.newest
+    keys = ("run_id", "epoch", "version", "attempt", "final")
+    return {
+        "where": view.where,
+        "federation": federation,
+        "led": view.led,
+        "updates_waiting": view.updates,
+        "rejected_kept": view.rejected,
+        "newest": {key: newest.headers.get(key) for key in keys} if newest else None,
+        "unseen": view.unseen,
+        "live": live
+        and {
+            **{"run_id": live.run_id, "status": live.ended or "running", "host": live.host},
+            **{"version": live.version, "of_versions": live.of_versions, "at": live.at},
+            "waits": why_nobody_leads("stopped", None)
+            if view.led is False and live.ended in ("", "stopped")
+            else why_it_waits(live),
+        },
+    }
+
+
+def _print_run(console: Console, run: dict[str, Any]) -> None:
+    from rich.table import Table
+    from rich.text import Text
+
+    from fluffle.monitor.display import in_two_columns, with_detail
+    from fluffle.monitor.standstill import why_rejected
+
+    rejected = sum(run["updates_rejected"].values())
+    lines = [
+        ("run", f"{run['run_id']}: {with_detail(run)}"),
+        ("waits", run["waits"] or None),
+        ("version", f"{run['versions']} of {run['of_versions']}, made {_ago(run['made_at'])}"),
+        ("updates", f"{run['updates_counted']} counted, {rejected} rejected"),
+        ("lost", f"{run['failures']} failures, {run['dropouts']} dropouts"),
+        ("disk", f"{human_bytes(run['folder_bytes'])}, {human_bytes(run['free_bytes'])} free"),
+        *[(name, f"{value:.4g}") for name, value in run["metrics"].items()],
+        ("best", None if run["best_version"] is None else f"version {run['best_version']}"),
+    ]
+    console.print(in_two_columns(lines))
+    if run["sites"]:
+        heads = ("site", "last seen", "trained from", "counted", "failed", "rejected")
+        table = Table(*heads, box=None)
+        for site in run["sites"]:
+            version = "–" if site["version"] is None else f"version {site['version']}"
+            numbers = (str(site[key]) for key in ("counted", "failed", "rejected"))
+            table.add_row(Text(site["name"]), _ago(site["seen_at"]), version, *numbers)
+        console.print(table)
+        for site in run["sites"]:
+            if why := why_rejected(site["counted"], site["reasons"]):
+                console.print(Text(f"{site['name']}: {why}", "yellow"))
+
+
+def _print_broker(console: Console, broker: dict[str, Any]) -> None:
+    from fluffle.monitor.display import in_two_columns
+
+    newest = broker["newest"]
+    hidden = any(one.startswith("the newest model") for one in broker["unseen"])
+    model = "not visible" if hidden else "none"
+    if newest:
+        last = ", the last" if newest["final"] else ""
+        model = f"version {newest['version']} of run {newest['run_id']}{last}"
+    leads = {True: "an aggregator leads", False: "no aggregator leads", None: "not visible"}
+    live, state = broker["live"], []
+    if live:
+        state.append(("run", f"{live['run_id']}: {live['status']}"))
+        state += [("waits", live["waits"])] if live["waits"] else []
+        where = f"{live['version']} of {live['of_versions']}"
+        state.append(("version", f"{where}, reported {_ago(live['at'])} by host {live['host']}"))
+    unseen = list(broker["unseen"])
+    for code, why in _WHY_UNSEEN.items():
+        if names := [one.partition(" (")[0] for one in unseen if f"({code}" in one]:
+            unseen = [one for one in unseen if f"({code}" not in one]
+            unseen.append(f"{', '.join(names)}: {why}")
+    lines = [
+        ("broker", f"{broker['where']}, federation {broker['federation']}"),
+        *state,
+        ("lead", leads[broker["led"]]),
+        ("newest model", model),
+        ("waiting", _count(broker["updates_waiting"], "updates")),
+        ("rejected", _count(broker["rejected_kept"], "copies kept")),
+        *[("not visible", one) for one in unseen],
+    ]
+    console.print(in_two_columns(lines))
+
+
+def _count(number: int | None, what: str) -> str:
+    return "not visible" if number is None else f"{number} {what}"
+
+
+def _ago(at: float | None) -> str:
+    if at is None:
+        return "–"
+    seconds = max(0, round(time.time() - at))
+    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= length:
+            return f"{seconds // length} {unit} ago"
+    return f"{seconds} s ago"

@@ -1,0 +1,277 @@
+"""``fluffle sweep``: runs every combination of some settings, with several seeds."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shlex
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from fluffle.base.errors import UserError
+from fluffle.base.invocation import to_paste
+from fluffle.base.toml_text import from_toml
+from fluffle.commands import options
+from fluffle.commands.summary import print_json
+from fluffle.config.experiment_file import read_document, value_of
+from fluffle.config.lookup import changed_source
+
+if TYPE_CHECKING:
+    from fluffle.sweeps.halving import Halving
+    from fluffle.sweeps.random_search import Range
+    from fluffle.sweeps.sweep import Sweep
+
+_log = logging.getLogger(__name__)
+
+Target = Annotated[
+    float | None,
+    typer.Option(
+        help=(
+            "An accuracy in (0, 1]. Tables then show the costs of each run until it reached this "
+            "accuracy."
+        )
+    ),
+]
+
+
+def sweep(
+    context: typer.Context,
+    file: options.ExperimentFile,
+    grid: Annotated[list[str] | None, typer.Option("--grid", metavar="KEY=A,B,…")] = None,
+    cases: Annotated[
+        list[str] | None, typer.Option("--case", metavar="'NAME: KEY=VALUE …'")
+    ] = None,
+    ranges: Annotated[list[str] | None, typer.Option("--range", metavar="KEY=LOW..HIGH")] = None,
+    random: Annotated[int | None, typer.Option(min=1)] = None,
+    halving: Annotated[str | None, typer.Option(metavar="FIRST[:FACTOR]")] = None,
+    seeds: Annotated[int, typer.Option(min=1)] = 1,
+    jobs: Annotated[int, typer.Option(min=1)] = 1,
+    budget: Annotated[str | None, typer.Option(metavar="TIME")] = None,
+    out: Path | None = None,
+    settings: options.Settings = None,
+    clock: str = "virtual",
+    slots: Annotated[int, typer.Option(min=0)] = 0,
+    target: Target = None,
+    data: options.Data = None,
+    json: options.OneObject = False,
+) -> None:
+    """Run an experiment with many settings and seeds. Finished runs are not repeated.
+
+    grid: The values of a key. If you repeat --grid, the sweep runs every combination.
+    cases: One combination of settings, with a name for tables and figures. Repeat the option for
+        each combination, or give a FILE.toml with a section for each one, such as [FedProx].
+    ranges: A range for --random: KEY=LOW..HIGH or KEY=LOW..HIGH:log.
+    random: Choose this many settings at random from --range and --grid, instead of running all.
+    halving: First, run all settings for about FIRST versions. FIRST may also be a virtual time,
+    such as 60s. Then choose the best third by validation accuracy, run it three times as long,
+    and so on. FACTOR replaces the number 3.
+    seeds: The number of seeds for each setting. The first seed is the experiment's own.
+    jobs: The number of processes that work on runs. 1: only this process.
+    budget: A duration: 90s, 30m or 2h. After this time, no new run starts. Runs that have started
+        continue to their end.
+    out: The sweep's folder. If this folder already contains the sweep, the sweep continues.
+    clock: virtual or real. Under the real clock, parallel runs slow each other down.
+    slots: With --jobs 1: the number of clients that train at the same time. 0: as many as the cores
+        allow.
+    json: Print a JSON object as the last line on stdout.
+    """
+    from fluffle.base.logs import to_stderr, written_by
+    from fluffle.commands.run import command_words
+    from fluffle.sweeps.plan import by_full_name
+    from fluffle.sweeps.sweep import SweepStopped
+    from fluffle.sweeps.sweep import sweep as run_sweep
+
+    context.with_resource(written_by(to_stderr))
+    document, code = changed_source(file, settings or [], os.environ)
+    tried: list[tuple[str, Sequence[Any] | Range]] = [*map(grid_values, grid or [])]
+    tried += map(range_of, ranges or [])
+    if ranges and random is None:
+        raise UserError(
+            "With --range, also say how many random settings to try, for example --random 20"
+        )
+    if cases and (tried or random is not None):
+        raise UserError(
+            "--case already lists all settings. Remove --grid, --range and --random, or replace "
+            "them by one --case for each combination."
+        )
+    try:
+        done = run_sweep(
+            document,
+            cases_of(cases) if cases else by_full_name(tried, document),
+            random=random,
+            halving=None if halving is None else halving_of(halving),
+            budget=budget,
+            seeds=seeds,
+            jobs=jobs,
+            out=out,
+            clock=clock,
+            slots=slots,
+            code=code,
+            data=data,
+            target=target,
+        )
+    except SweepStopped as stopped:
+        again = to_paste(*command_words(context, without="out"), "--out", stopped.sweep.folder)
+        _log.warning("Stopped after %d of %d runs. To continue: %s",
+                     len(stopped.sweep.runs), len(stopped.sweep), again)  # fmt: skip
+        raise typer.Exit(130) from None
+    if budget and done.left:  # without a budget, other processes work on the rest
+        _log.warning(
+            "The budget of %s is spent and %d runs are left. To continue, repeat the command "
+            "with --out %s",
+            budget,
+            done.left,
+            shlex.quote(str(done.folder)),
+        )
+    if json:
+        numbers = {"runs": len(done), "done": len(done.runs), "left": done.left}
+        tables = {"table": done.table_rows(target), "rows": done.rows(target)}
+        print_json({"folder": str(done.folder), **numbers, "failed": done.failed, **tables})
+    else:
+        _print(done, target)
+    if done.failed:
+        why = next(iter(done.failed.items()))
+        raise UserError(f"{len(done.failed)} of {len(done)} runs failed. {why[0]}: {why[1]}")
+
+
+def grid_values(text: str) -> tuple[str, list[Any]]:
+    """Read a key and its values from ``KEY=A,B``. Values are TOML or plain words.
+
+    Raises: UserError.
+    """
+    key, equals, values = text.partition("=")
+    if not (equals and key.strip() and values.strip()):
+        raise UserError(f"--grid {text}: write KEY=A,B, such as aggregation.quorum=1,3,10")
+    try:
+        return key.strip(), from_toml(f"values = [{values}]", key)["values"]
+    except tomllib.TOMLDecodeError:
+        return key.strip(), [value_of(word.strip(), key) for word in values.split(",")]
+
+
+def cases_of(texts: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Read named settings from ``NAME: KEY=VALUE KEY=VALUE``, or from a TOML file with a table for
+    each name. Raises: UserError.
+    """
+    found: dict[str, dict[str, Any]] = {}
+    for text in texts:
+        if text.endswith(".toml") and "=" not in text:
+            given = read_document(Path(text))
+            if wrong := [name for name, table in given.items() if not isinstance(table, dict)]:
+                raise UserError(
+                    f"{text}: above the key {wrong[0]}, write a line with a name for the settings, "
+                    "such as [FedProx]"
+                )
+        else:
+            name, colon, settings = text.partition(":")
+            if not colon or _SETTING.sub("", settings).strip():  # such as a quote without its end
+                raise _no_case(text)
+            words = _SETTING.findall(settings)
+            given = {name.strip(): dict(_setting(text, word) for word in words)}
+        if twice := found.keys() & given.keys():
+            raise UserError(f"--case: the name {twice.pop()} occurs twice")
+        found |= given
+    return found
+
+
+#: A word without spaces, except in quotes and brackets.
+_SETTING = re.compile(r"""(?:"[^"]*"|'[^']*'|\[[^]]*\]|\{[^}]*\}|[^\s"'\[{])+""")
+
+
+def _setting(case: str, word: str) -> tuple[str, Any]:
+    key, equals, value = word.partition("=")
+    found = value_of(value, key)
+    if not (key and equals and value) or (found == value and value[0] in "[{"):
+        raise _no_case(case)
+    return key, found
+
+
+def _no_case(text: str) -> UserError:
+    return UserError(
+        f"--case {text}: write 'NAME: KEY=VALUE KEY=VALUE', such as 'FedProx: strategy=fedavg "
+        "proximal_mu=0.1'"
+    )
+
+
+def range_of(text: str) -> tuple[str, Range]:
+    """Read a range from ``KEY=LOW..HIGH`` or ``KEY=LOW..HIGH:log``. Raises: UserError."""
+    from fluffle.sweeps.random_search import Range
+
+    found = re.fullmatch(r"([^=]+)=(.+?)\.\.(.+?)(:log)?", text)
+    try:
+        key, low, high, log = found.groups() if found else ("", "", "", None)
+        return key.strip(), Range(_number(low), _number(high), log is not None)
+    except ValueError:
+        raise UserError(
+            f"--range {text}: write KEY=LOW..HIGH, such as training.learning_rate=0.001..0.1:log"
+        ) from None
+
+
+def halving_of(text: str) -> Halving:
+    """Read ``FIRST`` (versions, or a time with a unit) or ``FIRST:FACTOR``. Raises: UserError."""
+    from fluffle.base.durations import seconds_of
+    from fluffle.sweeps.halving import Halving
+
+    first, colon, factor = text.partition(":")
+    try:
+        times = int(factor) if colon else Halving.factor
+        if first.strip()[-1:].isalpha():
+            return Halving(seconds_of(first), times, "seconds")
+        return Halving(int(first), times)
+    except ValueError:
+        raise UserError(
+            f"--halving {text}: write FIRST or FIRST:FACTOR, such as 10, 10:2 or 60s:3"
+        ) from None
+
+
+def _number(word: str) -> float:
+    try:
+        return int(word)
+    except ValueError:
+        return float(word)
+
+
+def _print(done: Sweep, target: float | None) -> None:
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    from fluffle.results import paper_tables
+    from fluffle.sweeps.results import settings_in
+
+    console = Console(highlight=False)
+    if not console.is_terminal:
+        console.width = 160  # for a file or a pipe
+    rows = done.table_rows(target)
+    table = Table(box=None, pad_edge=False, header_style="dim")
+    columns = paper_tables.table(rows, _columns(rows), settings_in(rows), target)
+    for column in columns:
+        table.add_column(column.title, justify="right" if column.is_number else "left")
+    for cells in zip(*(column.texts for column in columns), strict=True):
+        table.add_row(*map(Text, cells))
+    console.print(table)
+    folder = done.folder
+    console.print(f"tables  {folder / 'table.csv'}, {folder / 'runs.csv'}", soft_wrap=True)
+    wanted = () if target is None else ("--target", str(target))
+    paper = ("--over-seeds", "--format", "latex", "--caption")
+    console.print(f"paper   {to_paste('results', folder, *paper, *wanted)}", soft_wrap=True)
+    console.print(f"report  {to_paste('report', folder, *wanted)}", soft_wrap=True)
+
+
+def _columns(rows: Sequence[dict[str, Any]]) -> list[str]:
+    """Returns the columns that fit on a terminal: settings or their names, seeds, metrics, time,
+    the costs of reaching the target, and failures if there are any.
+    """
+    from fluffle.results.paper_tables import NAME
+
+    names = list(dict.fromkeys(name for row in rows for name in row))
+    first = names[: names.index("seeds") + 1] if "seeds" in names else []
+    if NAME in first:
+        first = [NAME, "seeds"]
+    wanted = ("accuracy", "loss", "updates_counted", "time_s", "target_updates", "target_time_s")
+    lost = [name for name in ("failures",) if any(row.get(name) for row in rows)]
+    return [*first, *(n for n in (*wanted, "reached", "stopped_at") if n in names), *lost]

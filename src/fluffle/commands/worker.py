@@ -1,0 +1,194 @@
+"""``fluffle worker``: trains clients, or acts as one site."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fluffle.commands import options
+from fluffle.schemas import UserError
+
+if TYPE_CHECKING:
+    from fluffle.commands.reside import SiteOptions
+
+_log = logging.getLogger(__name__)
+
+
+@options.secure
+def worker(
+    url: options.BrokerUrl,
+    slots: Annotated[int, typer.Option(min=1)] = 1,
+    lanes: Annotated[int, typer.Option(min=0)] = 0,
+    name: str = "",
+    client_id: str = "",
+    task: str | None = None,
+    data: options.Data = None,
+    federation: options.Federations = "fluffle",
+    stay: bool = False,
+    journal: Path | None = None,
+    state: Path | None = None,
+    helper_key: Annotated[str, typer.Option(envvar="FLUFFLE_HELPER_KEY")] = "",
+    signing_key: Annotated[Path | None, typer.Option(envvar="FLUFFLE_SIGNING_KEY")] = None,
+    simulate_devices: Annotated[
+        bool, typer.Option("--simulate-devices", envvar="FLUFFLE_SIMULATE_DEVICES")
+    ] = False,
+    connect_timeout: float | None = None,
+    metrics_port: options.MetricsPort = None,
+    metrics_address: str = "127.0.0.1",
+    parent: options.Parent = 0,
+) -> None:
+    """Train clients. A worker needs only the broker's URL, because the aggregator sends the
+    settings with the model.
+
+    With --client-id, the worker is a site that trains on its own data.
+
+    slots: How many clients to train at the same time.
+    lanes: Train with JAX. One JAX program trains this many clients together.
+    client_id: Take part as this site (resident client), which trains on its own --data.
+    journal: Append a JSON line to this file for each message that is sent or confirmed.
+    state: The folder for the state that clients keep between two trainings (SCAFFOLD, error
+        feedback, personal layers). Workers on several machines must share this folder. Default: a
+        folder in your home.
+    helper_key: For a site: the public key of the helper of secure aggregation. The site accepts no
+        other helper.
+    signing_key: For a site: the file with the key that signs its updates. If the file does not
+        exist, Fluffle creates it.
+    simulate_devices: Simulate the devices that the experiment describes in [devices]: delays, lost
+    turns and attacks. Not for sites.
+    connect_timeout: When the worker starts, it tries to connect for this many seconds. Default: 30
+    seconds; for a site, there is no limit.
+    """
+    from fluffle.worker.services.client_state import ClientStates, state_folder
+
+    if lanes and slots > 1:
+        raise UserError(
+            "--lanes already sets how many clients train at the same time. Remove --slots."
+        )
+    if (helper_key or signing_key) and not client_id:
+        raise UserError(
+            "--helper-key and --signing-key need --client-id, because only sites use them"
+        )
+    if client_id:
+        if "," in federation:
+            raise UserError(
+                "--client-id: a site can take part in only one federation. Give only one name in "
+                "--federation."
+            )
+        if name or (lanes or slots) > 1:
+            raise UserError(
+                "With --client-id, this worker trains only one client. Remove --name, --slots and "
+                "--lanes."
+            )
+        if simulate_devices:
+            raise UserError(
+                "--client-id: a site trains on real data and cannot use --simulate-devices"
+            )
+        from fluffle.commands.reside import SiteOptions
+
+        site = SiteOptions(
+            client=client_id,
+            url=url,
+            federation=federation,
+            task=task,
+            data=data,
+            state=state or state_folder(),
+            metrics=(metrics_address, metrics_port),
+            stay=stay,
+            connect_timeout=connect_timeout,
+            parent=parent,
+        )
+        _reside(site, helper_key, signing_key, journal)
+        return
+    from fluffle.broker.tracing import OFF, traced
+    from fluffle.commands.reside import import_keras_ahead
+    from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
+    from fluffle.monitor.metrics import WorkerMetrics
+    from fluffle.worker.engines.runtime import configure
+    from fluffle.worker.services.journal import Journal
+    from fluffle.worker.services.shutdown import Shutdown
+    from fluffle.worker.services.slot import SlotContext
+    from fluffle.worker.services.turnstile import Turnstile
+    from fluffle.worker.services.worker import Fleet, WorkerService
+
+    engine, slots = "jax" if lanes else None, lanes or slots
+    options.use_task(task, data, slots)
+    name = name or default_name("worker")
+    timeout = 30.0 if connect_timeout is None else connect_timeout
+    brokers = {one: connect(url, one, name, timeout) for one in options.federations_of(federation)}
+    with ExitStack() as stack:
+        served = metrics_at(metrics_address, metrics_port, "worker", federation)
+        registry, ready = stack.enter_context(served)
+        # Workers of fluffle run write no traces, because its aggregator writes none either.
+        tracing = OFF if parent else stack.enter_context(traced("worker", name))
+        may_leave_early()
+        kept = Journal(journal)
+        configure(slots, engine)
+        import_keras_ahead(task)
+        metrics = WorkerMetrics(registry, slots)
+        states = ClientStates(state or state_folder(), memory_bytes=0)
+        turnstile = Turnstile(slots)
+        services, ports = {}, []
+        for one, broker in brokers.items():
+            port = broker.worker(name, slots)
+            stack.callback(port.close)
+            ports.append(port)
+            listed = kept.around(port)
+            shared = SlotContext(
+                worker_id=name,
+                port=listed,
+                shutdown=Shutdown(listed),
+                states=states,
+                on_turn=metrics.on_turn,
+                simulate_devices=simulate_devices,
+                turnstile=turnstile,
+                tracing=tracing,
+            )
+            services[one] = WorkerService(shared, slots, stay=stay, on_model=metrics.on_model)
+        ready.waits = lambda: next(filter(None, (port.waits() for port in ports)), "")
+        only = next(iter(services.values()))
+        serve(only if len(services) == 1 else Fleet(services), stack.close, parent)
+
+
+def _reside(
+    site: SiteOptions, helper_key: str, signing_key: Path | None, journal: Path | None
+) -> None:
+    """Take part as a site without a policy file. Raises: UserError."""
+    from fluffle.broker.tracing import wanted
+    from fluffle.commands.reside import reside
+    from fluffle.worker.services.journal import Journal
+    from fluffle.worker.site.gate import Gate
+    from fluffle.worker.site.policy import Helper, OpenPolicy
+
+    site.check()
+    if helper_key and not re.fullmatch("[0-9a-f]{64}", helper_key):
+        raise UserError(
+            "--helper-key must have 64 hexadecimal digits. `fluffle helper` prints the key."
+        )
+    policy = OpenPolicy(helper=Helper(key=helper_key) if helper_key else None)
+    key = None if signing_key is None else _signing_key(signing_key)
+    if wanted(os.environ):
+        _log.info("This site writes no traces. Traces show turns, and sites do not get turns.")
+    kept = Journal(journal)
+    reside(site, lambda port: Gate(kept.around(port), policy, signing_key=key))
+
+
+def _signing_key(file: Path) -> bytes:
+    """Read the key from this file, or create it. Raises: UserError."""
+    from fluffle.base.key_file import private_key
+    from fluffle.schemas.masking import signer_key
+
+    try:
+        key = private_key(file)
+    except OSError as error:
+        raise UserError(f"--signing-key {file}: {error.strerror}") from None
+    _log.info(
+        f"This site signs with the key {signer_key(key)}. List this key under "
+        "secure_aggregation.signing_keys."
+    )
+    return key

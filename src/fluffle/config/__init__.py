@@ -1,0 +1,1 @@
+"""Reads an experiment from files, variables and options, and describes its keys."""

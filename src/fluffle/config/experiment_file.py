@@ -1,0 +1,279 @@
+"""Reads an experiment from its TOML file, then from FLUFFLE_… variables, then from ``--set``. If
+several of these sources set a key, the last one counts.
+
+``FLUFFLE_AGGREGATION__QUORUM=5`` and ``--set aggregation.quorum=5`` have the same effect. Values
+are read as TOML (numbers, booleans, lists, quoted strings). If a value is not valid TOML, it is
+a string. An empty value, as in ``aggregation.quorum=``, removes the key.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+from pydantic_core import ErrorDetails
+
+from fluffle.base.durations import seconds_of
+from fluffle.base.errors import nearest, printable
+from fluffle.base.toml_text import from_toml
+from fluffle.config.device_files import read_device_files
+from fluffle.config.spelling import explained, same_name, spell_names
+from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.aggregation import keys_of, strategies
+
+_PREFIX = "FLUFFLE_"
+#: If the value of a key is a name, the key's pattern begins with this text.
+_WORD = "^[A-Za-z0-9][A-Za-z0-9"
+#: The names that ``keras.optimizers.get`` accepts in Keras 3.
+_OPTIMIZERS = (
+    *("adadelta", "adafactor", "adagrad", "adam", "adamax", "adamw", "ftrl", "lamb", "lion"),
+    *("muon", "nadam", "rmsprop", "sgd"),
+)
+#: The name of a key in Fluffle -> its names in other frameworks.
+_OTHER_NAMES = {
+    "learning_rate": "lr client_lr local_lr eta",
+    "versions": "rounds num_rounds num_server_rounds comm_rounds global_epochs",
+    "clients": "num_clients n_clients num_users num_partitions num_supernodes"
+    " min_available_clients min_available_nodes",
+    "epochs": "local_epochs num_epochs local_ep",
+    "sampling_rate": "fraction_fit fraction_train client_fraction frac participation_rate",
+    "batch_size": "bs local_bs batch",
+    "quorum": "buffer_size min_fit_clients min_train_nodes",
+}
+_ELSEWHERE = {other: key for key, names in _OTHER_NAMES.items() for other in names.split()}
+
+
+def load_experiment(
+    path: Path | None, settings: Iterable[str] = (), environment: Mapping[str, str] | None = None
+) -> Experiment:
+    """Read an experiment; without a file, the default one. Raises: UserError."""
+    document = changed(read_document(path) if path else {}, settings, environment)
+    return experiment_of(document, path.parent if path else Path(), str(path or "settings"))
+
+
+def changed(
+    document: dict[str, Any], settings: Iterable[str], environment: Mapping[str, str] | None = None
+) -> dict[str, Any]:
+    """Returns these tables with the user's settings, as for ``--set``. Raises: UserError."""
+    for name, value in (environment or {}).items():
+        if name.startswith(_PREFIX) and "__" in name:
+            _put(document, name.removeprefix(_PREFIX).lower().replace("__", ".", 1), value)
+    # Set the strategy first, because it decides which other keys exist.
+    for setting in sorted(settings, key=lambda setting: "strategy" not in setting.split("=")[0]):
+        where, equals, value = map(str.strip, setting.partition("="))
+        if not (equals and where):
+            raise UserError(f"--set {setting}: write KEY=VALUE, such as {_example(where)}=5")
+        _put(document, full_name(where, document), value)
+    return document
+
+
+def experiment_of(document: dict[str, Any], folder: Path, where: str) -> Experiment:
+    """Validate a document whose files are in ``folder``. Raises: UserError.
+
+    where: the document's name in error messages.
+    """
+    read_device_files(document.get("devices"), folder)
+    spell_names(document)
+    try:
+        experiment = _validated(document)
+    except ValidationError as error:
+        raise UserError(f"{where}: {_explain(error.errors()[0], document)}") from None
+    _check_optimizer(experiment.training.optimizer)
+    return experiment
+
+
+def _validated(document: dict[str, Any]) -> Experiment:
+    """Returns the experiment. ``Cohort`` counts as ``cohort``. Raises: ValidationError."""
+    try:
+        return Experiment.model_validate(document)
+    except ValidationError as error:
+        first = error.errors()[0]
+        if first["type"] != "literal_error" or not isinstance(first["input"], str):
+            raise
+        table, key = document.get(str(first["loc"][0])), first["loc"][-1]
+        meant = same_name(first["input"], re.findall(r"'([^']*)'", first["ctx"]["expected"]))
+        if meant is None or not isinstance(table, dict) or table.get(key) != first["input"]:
+            raise
+        return _validated({**document, str(first["loc"][0]): {**table, key: meant}})
+
+
+def full_name(key: str, document: Mapping[str, Any]) -> str:
+    """Add the table to a key that was written without it: ``quorum`` is ``aggregation.quorum``.
+
+    document: the experiment's tables. The strategy in these tables decides which keys
+    ``[aggregation]`` has. Raises: UserError if no table or several tables have the key.
+    """
+    if "." in key:
+        return key
+    homes = [table for table in Experiment.model_fields if key in _known_in(table, document)]
+    if not homes and any(key in other.model_fields for other in strategies().values()):
+        homes = ["aggregation"]  # another strategy's key; validation explains that it has no effect
+    if len(homes) == 1:
+        return f"{homes[0]}.{key}"
+    if homes:
+        raise UserError(
+            f"{key} is a key of {' and of '.join(homes)}. Write the table too, such as "
+            f"{homes[0]}.{key}"
+        )
+    known = {k: f"{table}.{k}" for table in Experiment.model_fields
+             for k in _known_in(table, document)}  # fmt: skip
+    close = _meant(key, known)
+    meant = f"; did you mean {known[close]}?" if close else ""
+    raise UserError(f"unknown key {key}{meant}")
+
+
+def counterpart(word: str) -> str | None:
+    """For a name from another framework, returns the key with its table; otherwise None."""
+    known = word.lower().replace("-", "_") in _ELSEWHERE
+    return _example(word) if known else None
+
+
+def _check_optimizer(name: str) -> None:
+    """Find a misspelt optimizer before the run. Keras would report it only at the client."""
+    if name.lower() not in _OPTIMIZERS and (meant := nearest(name, _OPTIMIZERS)):
+        raise UserError(
+            f"training.optimizer = {name!r} is not an optimizer of Keras; did you mean {meant}?"
+        )
+
+
+def read_document(path: Path) -> dict[str, Any]:
+    """Returns the tables of an experiment file. Raises: UserError."""
+    try:
+        text = path.read_bytes().decode("utf-8-sig")
+    except FileNotFoundError:
+        raise UserError(f"there is no experiment file {path}") from None
+    except UnicodeDecodeError:
+        raise UserError(f"{path} is not in UTF-8, which TOML needs. Save it as UTF-8.") from None
+    except OSError as error:
+        raise UserError(f"Cannot read {path}: {error}") from None
+    text = text.replace("\r\n", "\n").replace("\r", "\n")
+    try:
+        document = from_toml(text, str(path))
+    except tomllib.TOMLDecodeError as error:
+        raise UserError(f"{path} is not valid TOML: {explained(error, text)}") from None
+    spell_names(document)
+    return document
+
+
+def value_of(text: str, key: str) -> Any:
+    """Returns the value that a user typed for this key: as TOML, or else as text. Raises: UserError
+    for a value that is too long or too deeply nested.
+    """
+    try:
+        return from_toml(f"value = {text}", key)["value"]
+    except tomllib.TOMLDecodeError:
+        return float(text) if re.fullmatch(r"[-+]?(\.\d+|\d+\.)", text) else text
+
+
+def table_with(key: str, document: dict[str, Any]) -> tuple[dict[str, Any], str]:
+    """Returns the table in which this key must be, and the key's name there. Missing tables are
+    created. key: such as TABLE.KEY. Raises: UserError if the key's parent is not a table.
+    """
+    *tables, last = key.split(".")
+    nested = document
+    for depth, name in enumerate(tables, 1):
+        nested = nested.setdefault(name, {})
+        if not isinstance(nested, dict):
+            way = "; change it in the experiment file" if isinstance(nested, list) else ""
+            raise UserError(
+                f"{key} cannot be set: {'.'.join(tables[:depth])} is "
+                f"{printable(repr(nested), 60)}, not a table{way}"
+            )
+    return nested, last
+
+
+def _put(document: dict[str, Any], key: str, text: str) -> None:
+    """Set or remove a key, TABLE.KEY. Raises: UserError."""
+    value, (keys, last) = value_of(text, key), table_with(key, document)
+    table, _, inside = key.partition(".")
+    known = last in keys or inside != last or last in _known_in(table, document)
+    if text or (table in Experiment.model_fields and not known):  # validation reports unknown keys
+        keys[last] = value
+        spell_names(document)
+    else:
+        keys.pop(last, None)
+
+
+def _explain(error: ErrorDetails, document: Mapping[str, Any]) -> str:
+    """Explain an error in one line: the key, the cause and the given value."""
+    path = [str(part) for part in error["loc"]]
+    where = ".".join(path)
+    if error["type"] == "extra_forbidden":
+        return f"unknown key {where}{_suggestion(path, document)}"
+    if error["type"] == "missing":
+        return f"{where} is missing"
+    if error["type"] == "value_error" and "ctx" in error:
+        return str(error["ctx"]["error"])
+    if error["type"] == "string_pattern_mismatch" and error["ctx"]["pattern"].startswith(_WORD):
+        dots = ", dots" if "._" in error["ctx"]["pattern"] else ""
+        return (
+            f"{where} = {_shown(error['input'])}: use only letters from a to z, digits{dots}, _ "
+            "and -, at most 64 characters"
+        )
+    if error["type"] in ("float_type", "int_type") and (number := _number_in(path, error["input"])):
+        return f"{where} = {_shown(error['input'])}: {number}"
+    said = f"{where} = {_shown(error['input'])}: {error['msg']}"
+    if error["type"] == "literal_error":
+        values = re.findall(r"'([^']*)'", error["ctx"]["expected"])
+        if close := nearest(str(error["input"]), values):
+            said += f"; did you mean {close}?"
+    return said
+
+
+def _number_in(path: list[str], text: object) -> str:
+    """Returns a hint for a key that needs a number, but has a text; "" if there is no hint."""
+    if not isinstance(text, str):
+        return ""
+    with suppress(ValueError):
+        float(text)
+        return f"write the number without quotes, {text.strip()}"
+    key = next(part for part in reversed(path) if not part.isdigit())
+    unit, by = ("minutes", 60) if key.endswith("_minutes") else ("seconds", 1)
+    if key.endswith(("_s", "_minutes")) and not key.endswith("_per_s"):
+        with suppress(UserError):
+            return f"write the number of {unit}, {seconds_of(text) / by:g}"
+    return ""
+
+
+def _shown(value: object) -> str:
+    """Returns a value as the user wrote it, shortened if it is long."""
+    try:
+        return printable(repr(value), 200)
+    except (ValueError, RecursionError):  # a number with too many digits for Python
+        return "a value that is too long to show"
+
+
+def _meant(key: str, known: Iterable[str]) -> str | None:
+    """Returns the known key that the user probably meant; None if there is none."""
+    known = [*known]
+    elsewhere = _ELSEWHERE.get(key.lower().replace("-", "_"))
+    return elsewhere if elsewhere in known else nearest(key, known)
+
+
+def _example(key: str) -> str:
+    """Returns a known key with its table as an example, if possible one similar to ``key``."""
+    known = {k: f"{name}.{k}" for name in Experiment.model_fields for k in _known_in(name)}
+    return known.get(_meant(key, known) or "", "aggregation.quorum")
+
+
+def _known_in(table: str, document: Mapping[str, Any] | None = None) -> list[str]:
+    if table == "aggregation" and document is not None:
+        try:
+            strategy = (document.get(table) or {}).get("strategy", "fedbuff")
+            return list(keys_of(strategy).model_fields)
+        except (ValueError, AttributeError, TypeError):  # validation reports the error
+            return list(keys_of("fedbuff").model_fields)
+    kind = Experiment.table_types().get(table)
+    return list(kind.model_fields) if kind else []
+
+
+def _suggestion(path: list[str], document: Mapping[str, Any]) -> str:
+    known = list(Experiment.model_fields) if len(path) == 1 else _known_in(path[0], document)
+    if close := _meant(path[-1], known):
+        return f"; did you mean {'.'.join([*path[:-1], close])}?"
+    return f"; the known keys are {', '.join(known)}"

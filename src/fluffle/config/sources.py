@@ -1,0 +1,193 @@
+"""For Python programs: reads an experiment from a file, a dict or an ``Experiment``, and changes
+its settings.
+
+An experiment can contain a class instead of the class's name. The class can be a task, strategy,
+algorithm, partition or client step that this process defines, for example in a notebook.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+from fluffle.base.logs import as_python_warnings
+from fluffle.config.experiment_file import experiment_of, full_name, table_with
+from fluffle.config.lookup import read_source
+from fluffle.plugins import user_code
+from fluffle.plugins.user_code import HERE, give, with_folder
+from fluffle.schemas import Experiment, UserError
+
+Source = str | Path | Mapping[str, Any] | Experiment
+_log = logging.getLogger(__name__)
+#: If a table gets a single value, the value sets this key: task="mnist-mlp" sets task.name.
+_MEANT = {"task": "name", "partition": "kind"}
+
+
+@dataclass(frozen=True)
+class Resolved:
+    """An experiment, and the folder of the files that it names."""
+
+    experiment: Experiment
+    code: Path
+
+    @property
+    def is_here(self) -> bool:
+        """Whether the experiment has a class that only this process can load, as in a notebook."""
+        return f'"{HERE}:' in self.experiment.model_dump_json()
+
+
+def document_of(source: Source) -> tuple[dict[str, Any], Path]:
+    """Returns the tables of an experiment, and the folder where the paths in these tables start.
+
+    source: as for ``resolve``. Raises: UserError.
+    """
+    if isinstance(source, Experiment):
+        return source.model_dump(mode="json", exclude_unset=True), Path()
+    if isinstance(source, Mapping):
+        document = copy.deepcopy(_plain(source))
+        for table, key in _MEANT.items():
+            if isinstance(document.get(table), str):
+                document[table] = {key: document[table]}
+        return document, Path()
+    if not isinstance(source, str | PathLike):
+        raise UserError(_no_source(source))
+    return read_source(Path(source), _script_folder())
+
+
+def _script_folder() -> Path:
+    """Returns the folder of the running script; in a notebook or a console the current folder."""
+    script = getattr(sys.modules["__main__"], "__file__", None)
+    return Path(script).parent if script else Path()
+
+
+def _no_source(given: object) -> str:
+    """Returns an error message for users who gave a task or a model as the source."""
+    if isinstance(given, type):
+        name = given.__name__
+        return f"{name} is a class, not an experiment. If the class is a task, pass task={name}."
+    return (
+        "An experiment is a file, a dict or an fl.Experiment, not an object of type "
+        f"{type(given).__name__}. Pass a Keras model together with its data: "
+        "fl.run(task=fl.keras_task(model, (x, y), (x_test, y_test)))."
+    )
+
+
+def resolve(
+    source: Source, overrides: Mapping[str, Any] | None = None, code: Path | None = None
+) -> Resolved:
+    """Read a source and apply these settings; returns the experiment.
+
+    overrides: values by TABLE.KEY, or by a key that only one table has. A value can be a class
+        instead of its name. ``None`` removes the key. If the value is a dict for a whole table, the
+        table's other keys stay unchanged.
+    code: the folder of the experiment's Python files. Default: if the task's name contains a
+    folder, as in ``tasks/mine.py:Mine``, then this folder; otherwise the experiment file's folder.
+    For a built-in experiment, the default is the script's folder. For a dict, the default is the
+    current folder.
+    Raises: UserError, which names the key.
+    """
+    document, folder = document_of(source)
+    where = "settings" if isinstance(source, Mapping | Experiment) else str(source)
+    given = {key.replace("__", "."): _plain(value) for key, value in (overrides or {}).items()}
+    # Set the strategy first, because it decides which other keys exist.
+    for key in sorted(given, key=lambda key: key not in ("strategy", "aggregation.strategy")):
+        _lay(document, key, given[key])
+    if code is None and (isinstance(source, Mapping) or {"task", "task.name"} & {*given}):
+        code = _from_its_folder(document)
+    code = code or folder
+    _deal_by_owner(document)
+    files = code if isinstance(source, Mapping) else folder
+    with as_python_warnings():
+        return Resolved(experiment_of(document, files, where), code)
+
+
+def _from_its_folder(document: dict[str, Any]) -> Path | None:
+    """Shorten the task's name ``tasks/mine.py:Mine`` to ``mine.py:Mine``; returns ``tasks``."""
+    task = document.get("task")
+    name = task.get("name") if isinstance(task, dict) else None
+    of_task = with_folder(name) if isinstance(name, str) and "/" in name else None
+    if of_task is None:
+        return None
+    document["task"]["name"], folder = of_task
+    return folder
+
+
+def _deal_by_owner(document: dict[str, Any]) -> None:
+    """If the examples of ``keras_task`` have owners, make each owner a client of the run, unless
+    the document sets the number of clients or another partition.
+    """
+    task, partition = document.get("task"), document.get("partition") or {}
+    if not isinstance(task, dict) or not isinstance(partition, dict):
+        return
+    name = str(task.get("name"))
+    made = user_code.registered(name, "task") if name.startswith(f"{HERE}:") else None
+    is_natural = getattr(made, "is_natural", None)
+    kind = partition.get("kind", "natural" if is_natural else None)
+    if kind != "natural" and is_natural is False:
+        _log.warning("owners= has no effect without partition='natural'")
+    if "clients" in task:
+        if is_natural and "kind" not in partition:
+            _log.warning(
+                "task.clients is set, so the examples are divided among that many clients. To keep "
+                "the clients that your data define, set partition='natural'"
+            )
+        return
+    if kind == "natural" and (clients := getattr(made, "clients_of_data", None)):
+        task["clients"] = clients
+        document["partition"] = {**partition, "kind": kind}
+
+
+def _lay(document: dict[str, Any], key: str, value: Any) -> None:
+    if key in Experiment.model_fields:
+        if value is None or isinstance(value, Mapping | list):
+            document.setdefault(key, {})
+            _merge(document, {key: value})
+            return
+        if key not in _MEANT:
+            raise UserError(
+                f"{key} is a table. Give a dict, {key}={{…}}, or set a single key of the table."
+            )
+        key = f"{key}.{_MEANT[key]}"
+    keys, last = table_with(full_name(key, document), document)
+    if value is None:
+        keys.pop(last, None)
+    else:
+        keys[last] = value
+
+
+def _merge(table: dict[str, Any], more: Mapping[str, Any]) -> None:
+    for key, value in more.items():
+        if isinstance(value, Mapping) and isinstance(table.get(key), dict):
+            _merge(table[key], value)
+        elif value is None:
+            table.pop(key, None)
+        else:
+            table[key] = value
+
+
+def _plain(value: Any) -> Any:
+    """Convert a value to what an experiment file can contain: NumPy's numbers to Python's, and
+    classes to names that this process can load.
+    """
+    if isinstance(value, type):
+        return give(value)
+    if isinstance(value, Mapping):
+        return {str(key): _plain(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(one) for one in value]
+    if isinstance(value, Path):
+        return str(value)
+    if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
+        return value.tolist()
+    if value is None or isinstance(value, bool | int | float | str):
+        return value
+    raise UserError(
+        f"A key of an experiment cannot have the value {value!r:.80}. Give a number, a text, a "
+        "list or a dict. Give a task, strategy or algorithm as a class, without calling it."
+    )

@@ -1,0 +1,211 @@
+"""The machine: Python, TensorFlow, GPU, memory, disk, data, Docker."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+from fluffle.base.durable import sync
+from fluffle.base.memory import memory
+from fluffle.base.sizes import GB, human_bytes
+from fluffle.doctor.finding import Finding
+
+#: The resident memory in GB of an evaluator, or of a worker process with any number of clients. The
+#: memory was measured on 2 cores with the default experiment.
+WORKER_GB = 0.7
+#: The resident memory of an aggregator in GB, measured in the same way.
+AGGREGATOR_GB = 0.07
+#: With less free disk than this, a data set or several run folders may not fit.
+_LEAST_DISK_GB = 2.0
+#: The size of the file that tests the disk's speed: about a million weights.
+_SYNCED_BYTES = 4_000_000
+_TRIES = 5
+_COMMAND_S = 8.0
+#: TensorFlow takes several seconds to import, more with CUDA.
+_IMPORT_S = 90.0
+
+
+def find_python() -> Finding:
+    """Returns the Python version that runs this program."""
+    version = ".".join(map(str, sys.version_info[:3]))
+    cores = os.cpu_count() or 1
+    facts = {"version": version, "cores": cores, "load": round(os.getloadavg()[0], 2)}
+    return Finding("python", "ok", f"{version} at {sys.executable}, {cores} cores", facts=facts)
+
+
+def find_backend() -> Finding:
+    """Returns the versions of Keras and its backend, without a slow import."""
+    chosen = os.environ.get("KERAS_BACKEND") or _keras_file() or "tensorflow"
+    facts = {"backend": "tensorflow", "keras": _version("keras")}
+    missing = [m for m in ("tensorflow", "keras") if importlib.util.find_spec(m) is None]
+    if missing:
+        found = f"{' and '.join(missing)} not installed: aggregators can run here, workers cannot"
+        get = (
+            "pip install 'fluffle[cpu]', with an NVIDIA GPU 'fluffle[gpu]'; `make run` installs "
+            "this too"
+        )
+        return Finding("backend", "lack", found, get, facts)
+    facts["tensorflow"] = _version("tensorflow", "tensorflow-cpu", "tensorflow-intel")
+    found = f"TensorFlow {facts['tensorflow']}, Keras {facts['keras']}"
+    if chosen != "tensorflow":
+        found += (
+            f"; KERAS_BACKEND or keras.json selects {chosen}, but clients still train with "
+            "TensorFlow"
+        )
+    return Finding("backend", "ok", found, facts=facts)
+
+
+#: Counts each engine's GPUs, in a separate process.
+_COUNTS = {
+    "TensorFlow": "import tensorflow as t; print(len(t.config.list_physical_devices('GPU')))",
+    "JAX": "import jax; print(sum(d.platform == 'gpu' for d in jax.devices()))",
+}
+
+
+def find_gpu() -> Finding:
+    """Returns the NVIDIA GPUs, and the engines that can use them."""
+    listed = _output("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader")
+    if not listed:
+        text = "none: clients train on the CPU, each on one core"
+        return Finding("gpu", "note", text, facts={"cards": [], "usable": 0})
+    cards = listed.splitlines()
+    seen = {}
+    for engine, script in _COUNTS.items():
+        if importlib.util.find_spec(engine.lower()) is not None:
+            counted = _output(sys.executable, "-c", script, timeout_s=_IMPORT_S)
+            seen[engine] = int(counted) if counted.isdigit() else 0
+    facts = {"cards": cards, "usable": max(seen.values(), default=0)}
+    usable = ", ".join(f"{engine} can use {count or 'none'}" for engine, count in seen.items())
+    found = f"{'; '.join(cards)}; {usable or 'no engine is installed'}"
+    remedy = (
+        "pip install 'fluffle[gpu]', or jax[cuda12] for the JAX engine. Both packages include "
+        "CUDA; the driver must be recent enough."
+    )
+    return Finding.of("gpu", found, "" if facts["usable"] else remedy, facts)
+
+
+def find_memory() -> Finding:
+    """Returns the free memory, and how many workers fit beside an aggregator and an evaluator."""
+    total, free = memory()
+    fit = max(0, int((free / GB - AGGREGATOR_GB - WORKER_GB) / WORKER_GB))
+    sizes = {"total_gb": round(total / GB, 1), "free_gb": round(free / GB, 1)}
+    facts = {**sizes, "worker_processes": fit}
+    found = (
+        f"{human_bytes(free)} of {human_bytes(total)} free, enough for {fit} worker processes "
+        f"({WORKER_GB} GB each), an evaluator ({WORKER_GB} GB) and an aggregator ({AGGREGATOR_GB} "
+        "GB)"
+    )
+    remedy = "close other programs, or start workers on other machines"
+    return Finding.of("memory", found, "" if fit >= 1 else remedy, facts)
+
+
+def find_disk(out: Path) -> Finding:
+    """Returns the free space for run folders, and how long it takes to write a small model."""
+    place = out.absolute()
+    existing = next(folder for folder in (place, *place.parents) if folder.is_dir())
+    free = shutil.disk_usage(existing).free
+    facts: dict[str, object] = {"folder": str(out), "free_gb": round(free / GB, 1), "sync_ms": None}
+    try:
+        sync_ms = facts["sync_ms"] = _sync_ms(existing)
+    except OSError as error:
+        why = f"cannot write to {existing} ({error.strerror})"
+        return Finding("disk", "lack", why, "choose another --out", facts)
+    model = human_bytes(_SYNCED_BYTES)
+    found = f"{human_bytes(free)} free for {out}; writing a {model} model takes {sync_ms} ms"
+    remedy = "free some disk space, or choose another --out"
+    return Finding.of("disk", found, "" if free >= _LEAST_DISK_GB * GB else remedy, facts)
+
+
+def find_data() -> Finding:
+    """Returns the data sets in the cache. The function checks all bytes of these data sets."""
+    from fluffle.worker.datasets import describe
+    from fluffle.worker.datasets.cache import cache_folder
+
+    described = describe()
+    here = [recipe.name for recipe, path in described if path]
+    absent = [recipe.name for recipe, path in described if not path]
+    facts = {"folder": str(cache_folder()), "here": here, "absent": absent}
+    found = f"{', '.join(here) or 'no data set yet'} in {cache_folder()}"
+    get = f"fluffle data fetch {absent[0]}" if absent else ""
+    if len(absent) > 1:
+        get += f" (or {', '.join(absent[1:])})"
+    if not here:
+        get += "; a run also downloads the data set that it needs"
+    return Finding("data", "ok" if here else "lack", found, get, facts)
+
+
+def find_docker() -> Finding:
+    """Returns whether a Docker engine and Compose are available."""
+    how = "https://docs.docker.com/engine/install/ (only `docker compose up` needs it)"
+    if shutil.which("docker") is None:
+        return Finding("docker", "lack", "not installed", how, {"engine": None, "compose": None})
+    engine = _output("docker", "info", "--format", "{{.ServerVersion}} {{.MemTotal}}").split()
+    compose = _output("docker", "compose", "version", "--short")
+    facts: dict[str, object] = {"engine": None, "compose": compose or None}
+    if len(engine) != 2:
+        found = "installed, but the Docker engine does not answer"
+        how = "start Docker Desktop, or run: systemctl start docker"
+        how += ". Is your user in the group docker?"
+        return Finding("docker", "lack", found, how, facts)
+    memory = int(engine[1])
+    found = f"engine {engine[0]} with {human_bytes(memory)}, Compose {compose or 'not installed'}"
+    facts["engine"] = engine[0]
+    facts |= {"memory_gb": round(memory / GB, 1)} if compose else {}
+    how = "https://docs.docker.com/compose/install/"
+    return Finding.of("docker", found, "" if compose else how, facts)
+
+
+def _version(*distributions: str) -> str | None:
+    for name in distributions:
+        with suppress(metadata.PackageNotFoundError):
+            return metadata.version(name)
+    return None
+
+
+def _keras_file() -> str | None:
+    from fluffle.worker.datasets.cache import home_folder
+
+    home = Path(os.environ.get("KERAS_HOME") or home_folder() / ".keras")
+    with suppress(OSError, ValueError, KeyError):
+        return str(json.loads((home / "keras.json").read_text())["backend"])
+    return None
+
+
+def _sync_ms(folder: Path) -> float:
+    """Returns the median time of a write with fsync, in milliseconds. Raises: OSError."""
+    body, times = os.urandom(_SYNCED_BYTES), []
+    with tempfile.TemporaryFile(dir=folder) as file:
+        for _ in range(_TRIES):
+            started = time.perf_counter()
+            file.seek(0)
+            file.write(body)
+            file.flush()
+            sync(file.fileno())
+            times.append(time.perf_counter() - started)
+    return round(sorted(times)[_TRIES // 2] * 1000, 1)
+
+
+def _output(*command: str, timeout_s: float = _COMMAND_S) -> str:
+    """Returns what a command prints on stdout; "" if the command is missing, fails or hangs."""
+    environment = {**os.environ, "TF_CPP_MIN_LOG_LEVEL": "3"}
+    try:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+            env=environment,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout.strip() if done.returncode == 0 else ""

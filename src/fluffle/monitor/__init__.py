@@ -1,0 +1,1 @@
+"""Shows a run while it works: displays, the live page, metrics and trackers."""

@@ -1,0 +1,255 @@
+"""The display of a run: a live block on a terminal, otherwise a line every few seconds."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, TextIO
+
+from rich.console import Console
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from fluffle.aggregator.ledger.view import CLIENT
+from fluffle.aggregator.observers import progress
+from fluffle.aggregator.service import AggregatorService
+from fluffle.base import logs
+from fluffle.base.invocation import to_paste
+from fluffle.base.sizes import MB, human_bytes
+from fluffle.base.terminal import ALIKE
+from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
+from fluffle.schemas.messages import VALIDATION
+
+_log = logging.getLogger(__name__)
+
+_LINE_EVERY_S = 10.0
+#: Rates are averages over this time, in seconds.
+_WINDOW_S = 15.0
+
+
+def _stderr() -> TextIO:
+    """Returns another stream to the same place as stderr. This stream can write every character."""
+    encoding = getattr(sys.stderr, "encoding", None)
+    return os.fdopen(os.dup(2), "w", encoding=encoding, errors=ALIKE)
+
+
+def in_two_columns(rows: Iterable[tuple[str, str | None]]) -> Table:
+    """Returns a table of names and values for a terminal, without the names whose value is None."""
+    grid = Table.grid(padding=(0, 2))
+    for key, value in rows:
+        if value is not None:
+            grid.add_row(Text(key, "dim"), Text(value))  # users' names are not markup
+    return grid
+
+
+class Display:
+    """Shows a run and its log on stderr, so that stdout contains only the summary."""
+
+    def __init__(self, name: str, quiet: bool = False) -> None:
+        self._name = name
+        self._quiet = quiet
+        self._live: Live | NotebookBlock
+        self._is_live = True
+        self._until_exit = ExitStack()
+        if in_notebook():
+            self.console = Console(file=sys.stdout, highlight=False, force_jupyter=False)
+            self._live = NotebookBlock()
+        else:
+            # Use a separate descriptor, because TensorFlow's import closes stderr for a moment.
+            own = self._until_exit.enter_context(_stderr())
+            self.console = Console(file=own, highlight=False)
+            self._live = Live(console=self.console, refresh_per_second=5, transient=True)
+            self._is_live = self.console.is_terminal
+        self._history: deque[tuple[float, int, int]] = deque()
+        self._last_line = -_LINE_EVERY_S
+
+    def __enter__(self) -> Display:
+        form = self._until_exit.enter_context(logs.written_by(self.line))
+        self._until_exit.enter_context(
+            logs.silenced(progress.log)
+        )  # the display shows the progress itself
+        if self._is_live and not self._quiet and form == "text":
+            self._live.start()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.rest()
+        self._until_exit.close()
+
+    def rest(self) -> None:
+        """Remove the changing display of the run's state. Log lines may still follow."""
+        if self._live.is_started:
+            self._live.stop()
+
+    def line(self, text: str) -> None:
+        """Print a line above the changing display. The line may come from others, so markup
+        in it has no effect.
+        """
+        self.console.print(Text(text), soft_wrap=True)
+
+    def show(self, service: AggregatorService) -> None:
+        """Show the state of the service's run. Called a few times a second."""
+        if self._live.is_started:
+            self._live.update(self._block(service))
+        elif service.coordinator is not None and self._line_is_due():
+            _log.info("  ".join(f"{key} {value}" for key, value in self.fields(service)))
+
+    def fetching(self, what: str, done: int, total: int | None) -> None:
+        """Show the download of a data set, in bytes."""
+        if self._live.is_started:
+            bar = ProgressBar(total=total, completed=done, width=30, pulse=total is None)
+            grid = Table.grid(padding=(0, 2))
+            grid.add_row(what, bar, human_bytes(done) if done else "")
+            self._live.update(grid)
+        elif total is None or self._line_is_due():
+            _log.info(what)
+
+    def _line_is_due(self) -> bool:
+        due = not self._quiet and time.monotonic() - self._last_line >= _LINE_EVERY_S
+        if due:
+            self._last_line = time.monotonic()
+        return due
+
+    def _block(self, service: AggregatorService) -> Table:
+        grid, now = Table.grid(padding=(0, 2)), service.coordinator
+        if now is None or now.phase == "initialising":
+            grid.add_row(Text(self._name, "bold"), "preparing the training …")
+            return grid
+        total = service.experiment.experiment.versions
+        bar = ProgressBar(total=total, completed=now.version, width=30)
+        grid.add_row(Text(self._name, "bold"), bar)
+        for key, value in self.fields(service):
+            grid.add_row(Text(key, "dim"), Text(value))
+        return grid
+
+    def fields(self, service: AggregatorService) -> list[tuple[str, str]]:
+        """Returns the present state of the service's run, as names and values. Returns nothing
+        before the service leads the run. Another thread works on the run, so numbers may be one
+        message old.
+        """
+        now, presence, experiment = service.coordinator, service.presence, service.experiment
+        if now is None:
+            return []
+        measured = readable(now.evaluated.metrics) if now.evaluated else []
+        versions, buffered = experiment.experiment.versions, now.buffer.size
+        per_s, left_s = self._rates(now.updates + buffered, now.version, versions)
+        of_quorum = f"of {experiment.quorum}" if experiment.aggregation.has_quorum else "updates"
+        slots = f"{presence.workers} with {presence.slots} slots" if presence else ""
+        return [
+            ("version", f"{now.version} of {versions}"),
+            *(measured[:1] or [("evaluation", "–")]),
+            ("updates/s", "–" if per_s is None else f"{per_s:.1f}"),
+            *([("workers", slots)] if presence and presence.workers else []),
+            # Sites get no turns.
+            *([("in flight", str(len(now.turns.open)))] if experiment.task.clients else []),
+            ("buffer", f"{buffered} {of_quorum}"),
+            ("time left", "–" if left_s is None else _duration(left_s)),
+        ]
+
+    def _rates(self, updates: int, version: int, total: int) -> tuple[float | None, float | None]:
+        """Returns the updates per second, and how many seconds are left until the last version."""
+        self._history.append((time.monotonic(), updates, version))
+        while self._history[-1][0] - self._history[0][0] > _WINDOW_S:
+            self._history.popleft()
+        (then, updates_then, version_then), (last, *_) = self._history[0], self._history[-1]
+        passed = last - then
+        if passed < 1 or version == version_then:
+            return None, None
+        left_s = passed / (version - version_then) * (total - version)
+        return (updates - updates_then) / passed, left_s
+
+
+def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> None:
+    """Print the result of a run."""
+    rejected = sum(summary["updates_rejected"].values())
+    lost = f"{rejected} rejected, {summary['dropouts']} dropouts, {summary['failures']} failures"
+    peak = summary.get("peak_rss_mb")  # only the process that worked on the run has measured it
+    kept = summary.get("kept_updates")
+    made = [folder / name for name in ("model.keras", "model.npz")]  # .npz for an ArrayTask
+    rows = [
+        ("status", with_detail(summary)),
+        ("versions", str(summary["versions"])),
+        ("updates", f"{summary['updates_counted']} counted, {lost}"),
+        *(readable(summary["metrics"]) or [("evaluation", "–")]),
+        ("by client", _by_client(summary["by_client"]) if summary.get("by_client") else None),
+        ("time", f"{_duration(summary['wall_s'])}, {summary['updates_per_s'] or '–'} updates/s"),
+        ("virtual time", _duration(summary["virtual_s"]) if summary["virtual_s"] else None),
+        ("training", f"{_percent(summary['train_fraction'])} of the slots' time"),
+        ("memory", f"{human_bytes(MB * peak)} at its peak" if peak else None),
+        *_privacy(summary.get("privacy")),
+        ("kept updates", f"{kept} updates, {human_bytes(summary['kept_bytes'])}" if kept else None),
+        ("run folder", str(folder)),
+        ("model", next((str(path) for path in made if path.exists()), to_paste("export", folder))),
+        ("report", to_paste("report", folder)),
+    ]
+    console.print(in_two_columns(rows))
+
+
+def with_detail(found: Mapping[str, Any]) -> str:
+    """Returns the status of a run, and the reason for its end if there is one."""
+    return f"{found['status']} ({found['detail']})" if found["detail"] else str(found["status"])
+
+
+def _by_client(found: dict[str, float]) -> str:
+    """Returns how clients differ, from ``evaluation.by_client`` or a custom evaluator."""
+    if {"accuracy_worst", "accuracy_p10", "accuracy_std"} <= found.keys():
+        worst, tenth = _percent(found["accuracy_worst"]), _percent(found["accuracy_p10"])
+        return (
+            f"worst client {worst}, worst tenth {tenth}, standard deviation "
+            f"{found['accuracy_std'] * 100:.1f} points"
+        )
+    if {"loss_worst", "loss_std"} <= found.keys():
+        return f"worst loss {found['loss_worst']:.4g}, standard deviation {found['loss_std']:.2g}"
+    return ", ".join(f"{name} {value:.4g}" for name, value in found.items())
+
+
+def readable(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
+    """Returns the metrics of an evaluation in the order in which they are shown: first those on
+    test examples, then those on validation examples.
+
+    In both groups, the accuracy comes first, or the loss if there is no accuracy. The task's other
+    metrics follow.
+    """
+    parts: dict[str, dict[str, float]] = {"test": {}, "validation": {}}
+    for name, value in metrics.items():
+        if name.startswith(VALIDATION):
+            parts["validation"][name.removeprefix(VALIDATION)] = value
+        elif not name.startswith(CLIENT):
+            parts["test"][name] = value
+    return [row for part, found in parts.items() for row in _readable(part, found)]
+
+
+def _readable(part: str, metrics: dict[str, float]) -> list[tuple[str, str]]:
+    shown = {name: f"{value:.4g}" for name, value in metrics.items()}
+    if "accuracy" in metrics:
+        del shown["accuracy"]
+        shown.pop("loss", None)
+        shown = {"accuracy": _percent(metrics["accuracy"]), **shown}
+    elif "loss" in shown:
+        shown = {"loss": shown.pop("loss"), **shown}
+    return [(f"{part} {name.replace('_', ' ')}", value) for name, value in shown.items()]
+
+
+def _privacy(found: dict[str, Any] | None) -> list[tuple[str, str]]:
+    """Returns epsilon as text, with the conditions under which it is valid."""
+    if found is None or found["epsilon"] is None:
+        return []
+    loss = f"epsilon {found['epsilon']:.3g}, delta {found['delta']:g}: {found['adjacency']}"
+    return [("privacy", loss), *(("", f"caveat: {caveat}") for caveat in found["caveats"])]
+
+
+def _percent(value: float | None) -> str:
+    return "–" if value is None else f"{value:.2%}"
+
+
+def _duration(seconds: float) -> str:
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes} min {rest:02d} s" if minutes else f"{rest} s"

@@ -1,0 +1,84 @@
+"""Why a run does not progress, in one sentence, for ``fluffle status`` and the live page."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from fluffle.aggregator.coordinator.reasons import REASONS
+from fluffle.schemas.run_status import Glimpse
+
+#: A turn should reach a worker within this time, in seconds. An aggregator reports every second.
+_SOON_S = 60.0
+#: If a disk has less free space than this, in bytes, the disk counts as full.
+_LEAST = 1024 * 1024
+
+
+def why_no_room(free: int, needed: int) -> str:
+    """Returns what to do if the disk has no room for another version; "" if there is room.
+
+    free, needed: the free space and the size of a version, in bytes.
+    """
+    if free >= max(needed, _LEAST):
+        return ""
+    return (
+        "The disk of the run folder is full. Delete or move old run folders, but no file of this "
+        "run. If the aggregator has stopped, start it again with the same command."
+    )
+
+
+def why_nobody_leads(status: str, reported_at: float | None) -> str:
+    """Returns what to do if no aggregator leads an unfinished run; "" if an aggregator leads.
+
+    reported_at: the time of its leader's last report; None if there is none.
+    """
+    silent = reported_at is not None and time.time() - reported_at > _SOON_S
+    if status != "stopped" and not (status == "running" and silent):
+        return ""
+    return (
+        "No aggregator leads this run. The last line of the aggregator's log names the reason. "
+        "Correct the cause, then start the aggregator again with the same command."
+    )
+
+
+def why_it_waits(live: Glimpse) -> str:
+    """Returns what the run waits for, and what the user can do; "" if the run makes progress.
+
+    live: the last state of the run that its leader has published.
+    """
+    if live.broker or live.ended or live.phase == "done":
+        return live.broker
+    if live.in_flight is None and live.phase == "initialising":
+        return (
+            "An evaluator must make the weights of version 0. If no evaluator runs, start fluffle "
+            "evaluator, or start the aggregator with --initial FILE."
+        )
+    if live.in_flight is None:
+        return "" if live.workers else "No site is connected. The sites' logs say why."
+    waiting = live.depths.get("assignments")
+    if live.in_flight and waiting is not None and waiting.consumers == 0:
+        return (
+            "No worker is connected, so no client trains. Start a worker with: fluffle worker. If "
+            "a worker has ended with exit code 137 or -9, this worker had no memory left: use "
+            "fewer --slots."
+        )
+    oldest = max((turn.for_s for turn in live.turns), default=0.0)
+    if oldest > _SOON_S and not live.virtual and not any(turn.worker for turn in live.turns):
+        return (
+            f"{live.in_flight} turns wait, but no worker has started any of them. The workers' "
+            "logs may name the reason."
+        )
+    return ""
+
+
+def why_rejected(counted: int, rejected: Mapping[str, int]) -> str:
+    """If more updates were rejected than counted, returns the most common reason; otherwise ""."""
+    total = sum(rejected.values())
+    if total <= counted:
+        return ""
+    reason = max(rejected, key=rejected.__getitem__)
+    meaning = REASONS.get(reason, "unknown reason")
+    return (
+        f"{total} of {total + counted} updates were rejected. The most common reason is {reason}: "
+        f"{meaning}."
+    )

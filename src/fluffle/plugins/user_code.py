@@ -1,0 +1,193 @@
+"""A class in a user's own Python file, named ``FILE.py:Class`` and loaded by its path.
+
+The file becomes a module with a private name, so a user's ``worker.py`` does not replace
+Fluffle's. The file's folder is last on the module path. The file can therefore import the other
+files in its folder. If such a file has the same name as an installed module, Python imports the
+installed module.
+
+If the user's code starts processes with ``multiprocessing`` (spawn or forkserver), these processes
+import the file by its private name. The private name begins with ``fluffle.plugins.user_code``, so
+Python imports this module first. This module then reads the file's path from an environment
+variable that lists all loaded files.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import inspect
+import os
+import re
+import sys
+import traceback
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+
+from fluffle.base.errors import UserError, contained, describe
+
+#: The prefix of names for classes that were defined in this process.
+HERE = "python"
+_here: dict[str, type] = {}
+#: When each loaded file was last changed.
+_stamps: dict[Path, int] = {}
+_NAME = re.compile(r"[^:]+:[^\W\d]\w*")
+#: Matches imports such as ``from worker import …``, which worked in earlier releases. Now this
+#: import must be ``from fluffle.worker import …``.
+_ROOM = re.compile(
+    r"from (?P<module>(?P<room>aggregator|broker|schemas|simulation|worker)\b[\w.]*)"
+    r" import (?P<names>[\w, ]+)$"
+)
+#: The environment variable with the files that this process or its parents have loaded.
+_FILES = "FLUFFLE_OWN_FILES"
+#: Makes this module a package that contains the users' files.
+__path__: list[str] = []
+
+
+def give(made: type) -> str:
+    """Register a class that was defined in this process, for example in a notebook. Returns the
+    name by which an experiment can refer to the class.
+
+    If a class of the same name is already registered, for example because a notebook's cell runs
+    again, the new class replaces the old one.
+    """
+    name = f"{HERE}:{made.__name__}"
+    _here[name] = made
+    return name
+
+
+def registered(name: str, what: str) -> type | None:
+    """Returns the class that ``give`` has registered under this name, or None if the name is not
+    from ``give``.
+
+    what: the kind of plug-in, such as "strategy", for the error's text. Raises: UserError if
+    another process registered the class.
+    """
+    if name in _here or not name.startswith(f"{HERE}:"):
+        return _here.get(name)
+    made = name.removeprefix(f"{HERE}:")
+    raise UserError(
+        f"the experiment's {what} {made} was defined in another Python process, the one that "
+        "started the run. Fluffle does not send code between processes. Move the definition to a "
+        f"file, for example my_file.py, and write my_file.py:{made} in the experiment. Or define "
+        f"{made} in this process, too"
+    )
+
+
+def is_custom(name: str) -> bool:
+    """Returns whether the name is a class in a file: ``my_file.py:My`` or ``my_file:My``."""
+    return _NAME.fullmatch(name) is not None
+
+
+def with_folder(place: str | Path) -> tuple[str, Path] | None:
+    """Split ``tasks/mine.py:Mine`` into ``mine.py:Mine`` and its folder; None for other texts."""
+    place = Path(place)
+    return (place.name, place.parent) if is_custom(place.name) and not place.exists() else None
+
+
+def place_of(name: str, folder: Path) -> tuple[Path, str]:
+    """Returns the file and the class that a name refers to. Relative paths begin at ``folder``."""
+    file, _, found = name.rpartition(":")
+    return (folder / (file if file.endswith(".py") else f"{file}.py")).resolve(), found
+
+
+def file_of(made: type) -> Path:
+    """Returns the file that defines a class, or the name of the notebook's cell."""
+    nameless = made.__module__ == "abc"  # made with type(…), so it has no file
+    if not nameless:
+        with suppress(TypeError, OSError):  # defined in a notebook or an interpreter
+            return Path(inspect.getfile(made))
+    own = (member for member in vars(made).values() if inspect.isfunction(member))
+    files = (
+        one.__code__.co_filename for one in own if nameless or one.__module__ == made.__module__
+    )
+    return Path(next(files, f"<{made.__name__}>"))
+
+
+def explain(error: BaseException, path: Path) -> str:
+    """Returns the error of the code at ``path`` as one line, with the line number in the code."""
+    frames = traceback.extract_tb(error.__traceback__)
+    lines = [frame.lineno for frame in frames if Path(frame.filename) == path]
+    if isinstance(error, SyntaxError):
+        lines.append(error.lineno)
+    where = f"{path.name}, line {lines[-1]}: " if lines else ""
+    return f"{where}{describe(error, 500)}{_new_import(error, frames)}"
+
+
+def _new_import(error: BaseException, frames: traceback.StackSummary) -> str:
+    """If an import worked only in earlier releases, returns how to write it now."""
+    old = _ROOM.match(frames[-1].line or "") if frames else None
+    if not isinstance(error, ModuleNotFoundError) or old is None:
+        return ""
+    names = [name.strip() for name in old["names"].split(",")]
+    homes = getattr(sys.modules["fluffle"], "_HOMES", {})
+    room = f"fluffle.{old['room']}"
+    offered = all(homes.get(name, "").startswith(room) for name in names)
+    home = "fluffle" if offered else f"fluffle.{old['module']}"
+    return f"; write: from {home} import {', '.join(names)}"
+
+
+def forget_changed() -> None:
+    """If a loaded file has changed, load all files again at their next use.
+
+    If a process makes several runs, call this function only between them, because a whole run must
+    use the same code.
+    """
+    for path, stamp in _stamps.items():
+        if not path.is_file() or path.stat().st_mtime_ns != stamp:
+            load_module.cache_clear()
+            _stamps.clear()
+            return
+
+
+@cache
+def load_module(path: Path) -> ModuleType:
+    """Execute the file at ``path`` once. Returns the file's module. Raises: UserError."""
+    if not path.is_file():
+        raise UserError(f"there is no file {path}")
+    _stamps[path] = path.stat().st_mtime_ns
+    known = os.environ.get(_FILES, "").split(os.pathsep)
+    if str(path) not in known:
+        os.environ[_FILES] = os.pathsep.join([*filter(None, known), str(path)])
+    name = _module_name(str(path))
+    spec = importlib.util.spec_from_file_location(name, path)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module
+    if str(path.parent) not in sys.path:
+        sys.path.append(str(path.parent))
+    try:
+        spec.loader.exec_module(module)
+    except BaseException as error:
+        del sys.modules[name]
+        contained(error)
+        raise UserError(f"{path} cannot be loaded: {explain(error, path)}") from error
+    return module
+
+
+def _module_name(path: str) -> str:
+    digest = hashlib.sha256(path.encode("utf-8", "surrogateescape")).hexdigest()
+    return f"{__name__}.own_{digest[:16]}"
+
+
+class _Finder:
+    """Finds users' files by their private module names, in processes that have not loaded them."""
+
+    @staticmethod
+    def find_spec(
+        name: str, path: Sequence[str] | None = None, target: object = None
+    ) -> ModuleSpec | None:
+        """Returns the import spec of a module from a user's file; None for other modules."""
+        if not name.startswith(f"{__name__}.own_"):
+            return None
+        for file in os.environ.get(_FILES, "").split(os.pathsep):
+            if _module_name(file) == name:
+                return importlib.util.spec_from_file_location(name, file)
+        return None
+
+
+sys.meta_path.append(_Finder)

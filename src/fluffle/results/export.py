@@ -1,0 +1,229 @@
+"""Exports: writes a run's results for other programs.
+
+To export metrics, or weights as NumPy arrays, only the run folder is needed. To export a Keras
+model, TensorFlow and the task are needed, too.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal, get_args
+
+import numpy as np
+
+from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.record import data_of
+from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.strategies.base import model_of
+from fluffle.base.outputs import may_replace, trying_to
+from fluffle.base.rows import as_csv
+from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.tensors import dtype_name, model_groups
+from fluffle.worker.services.client_state import STATES, ClientStates
+
+_log = logging.getLogger(__name__)
+
+Format = Literal["keras", "saved_model", "npz", "csv", "jsonl"]
+#: The last version's confusion matrix, saved with its Keras file for the report.
+CONFUSION = "confusion.json"
+_SUFFIX = {"keras": ".keras", "saved_model": ".savedmodel", "npz": ".npz"}
+
+
+@dataclass(frozen=True)
+class Weights:
+    """The weights of one version of a run."""
+
+    folder: Path
+    version: int
+    #: The run's newest version.
+    last: int
+    tensors: Tensors
+    experiment: Experiment
+
+
+def export(
+    folder: Path,
+    kind: str,
+    version: str,
+    out: Path | None,
+    client: str | None = None,
+    code: Path | None = None,
+) -> Path:
+    """Write the model of a version, or the metrics of all versions, to a file or folder. Returns
+    the path of this file or folder. Raises: UserError.
+
+    kind: a ``Format``; version: "last", "best" or a number. client: add the weights that this
+    client keeps, if clients keep weights. code: the folder of the experiment's files. Default:
+    ``FLUFFLE_TASK``.
+    """
+    if kind not in get_args(Format):
+        raise UserError(f"--format {kind}: choose {', '.join(get_args(Format))}")
+    metrics = kind in ("csv", "jsonl")
+    if metrics and (version != "last" or client is not None):
+        option = "--version" if client is None else "--client"
+        raise UserError(
+            f"{option} is only for weights, but --format {kind} writes the metrics of all "
+            f"versions. Remove {option}."
+        )
+    with opened(folder) as ledger:
+        if metrics:
+            rows = history(ledger)
+            _say_where_test_is_missing(rows)
+            text = as_csv(rows) if kind == "csv" else "".join(json.dumps(r) + "\n" for r in rows)
+            write: Callable[[Path], object] = partial(Path.write_text, data=text, encoding="utf-8")
+            path = out or folder / f"metrics.{kind}"
+        else:
+            weights = read_weights(ledger, version)
+            state = None if client is None else state_of(ledger, client)
+            name = {"last": "model", "best": "best"}.get(version, f"version-{version}")
+            name += "" if client is None else f"-of-client-{client}"
+            path = out or folder / f"{name}{_SUFFIX[kind]}"
+            if kind == "npz":
+                write = partial(_write_npz, weights=weights, state=state)
+            else:
+                write = partial(_write_model, kind=kind, weights=weights, state=state, code=code)
+    if out is not None:
+        may_replace(out, [_SUFFIX.get(kind, f".{kind}")], "--out")
+    with trying_to(f"write {path}"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write(path)
+    return path
+
+
+def _say_where_test_is_missing(rows: Sequence[dict[str, Any]]) -> None:
+    """If the table has empty cells for test examples, log why."""
+    evaluated = [row for row in rows if any(name.startswith(VALIDATION) for name in row)]
+    missing = sum("loss" not in row and "accuracy" not in row for row in evaluated)
+    if missing:
+        _log.info(
+            "%d of %d evaluated versions were measured only on validation examples, so they have "
+            "only validation_accuracy and validation_loss. To measure versions on test examples, "
+            "too, set evaluation.test = 'always'.",
+            missing,
+            len(evaluated),
+        )
+
+
+def read_weights(ledger: LedgerReader, version: str) -> Weights:
+    """Returns a version's weights. Raises: UserError if the run folder no longer has them."""
+    wanted = _version(ledger, version)
+    newest = ledger.latest_version()
+    if wanted > newest:
+        raise UserError(f"there is no version {wanted} in {ledger.folder}: the last is {newest}")
+    file = ledger.file_of(wanted)
+    if not (ledger.store.folder / file).exists():
+        raise UserError(
+            f"The weights of version {wanted} were deleted: {ledger.folder} stores only the best "
+            "evaluated version and the last ones (aggregation.keep_versions)."
+        )
+    tensors = model_groups(model_of(ledger.store.read(file)))
+    return Weights(ledger.folder, wanted, newest, tensors, ledger.experiment)
+
+
+def save_models(folder: Path, code: Path | None = None) -> None:
+    """At the end of a run, save the last version as ``model.keras`` and the best as ``best.keras``.
+    The files of an ArrayTask end in ``.npz``. If saving fails, only log the reason.
+
+    code: as in ``export``.
+    """
+    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.tasks.registry import load_task
+
+    with opened(folder) as ledger:
+        last, best, experiment = ledger.latest_version(), ledger.best(), ledger.experiment
+    try:
+        arrays = isinstance(load_task(Plan.of(experiment, "delta", code=code)), ArrayTask)
+        model = export(folder, "npz" if arrays else "keras", "last", None, code=code)
+        if best is not None and best[0] == last:
+            shutil.copyfile(model, folder / f"best{model.suffix}")
+        elif best is not None:
+            export(folder, "npz" if arrays else "keras", "best", None, code=code)
+    except (UserError, OSError) as error:
+        _log.warning("The model was not saved as a Keras file: %s", error)
+
+
+def _version(ledger: LedgerReader, text: str) -> int:
+    if text == "last":
+        if ledger.latest_version() < 0:
+            raise UserError(f"{ledger.folder} has no version yet")
+        return ledger.latest_version()
+    if text == "best":
+        best = ledger.best()
+        if best is None:
+            raise UserError(f"{ledger.folder} has no evaluated version with stored weights")
+        return best[0]
+    if not text.isdecimal():
+        raise UserError(f"--version {text}: choose last, best or a number")
+    return int(text)
+
+
+def state_of(ledger: LedgerReader, client: str) -> Tensors:
+    """Returns the state that a client kept after its last counted update. Raises: UserError."""
+    experiment = ledger.experiment
+    if client in experiment.residents:
+        raise UserError(f"{client} is a site. A site's own weights are stored only at the site.")
+    if not (client.isdecimal() and int(client) < experiment.task.clients):
+        raise UserError(
+            f"--client {client}: the run's clients are 0 to {experiment.task.clients - 1}"
+        )
+    if not experiment.keeps_models:
+        raise UserError(
+            "The clients of this run have no model of their own. Such models need the key "
+            "weights.keep, or training.algorithm = 'ditto'."
+        )
+    name = ledger.client_states().get(client, "")
+    states = ClientStates(ledger.folder / STATES)
+    found = states.load(ledger.meta["run_id"], client, name) if name else None
+    states.close()
+    if found is None:
+        raise UserError(
+            f"{ledger.folder / STATES} has no state of client {client}. Either the client has not "
+            "trained yet, or its state is on the worker's machine."
+        )
+    return found
+
+
+def _write_npz(path: Path, weights: Weights, state: Tensors | None) -> None:
+    # NumPy alone cannot read bfloat16. float32 represents it exactly.
+    arrays: dict[str, Any] = {
+        name: array.astype(np.float32) if dtype_name(array) == "bfloat16" else array
+        for name, array in {**weights.tensors, **(state or {})}.items()
+    }
+    with path.open("wb") as file:
+        np.savez(file, **arrays)
+
+
+def _write_model(
+    path: Path, kind: str, weights: Weights, state: Tensors | None, code: Path | None
+) -> None:
+    if kind == "keras" and path.suffix != ".keras":
+        raise UserError(f"--out {path}: the name of a Keras file must end in .keras")
+    from fluffle.worker.engines.runtime import configure
+
+    configure(1, weights.experiment.training.engine)
+    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.tasks.registry import load_task, trying
+
+    plan = Plan.of(weights.experiment, "delta", code=code, data=data_of(weights.folder))
+    if isinstance(task := load_task(plan), ArrayTask):
+        task.model()  # raises the error that there is no Keras model
+    from fluffle.worker.training.confusion import confusion
+    from fluffle.worker.training.saving import keras_model, save
+
+    def make() -> None:
+        model = keras_model(plan, weights.tensors, state)
+        save(model, plan, path)
+        counts = confusion(model, plan)
+        if counts is not None and state is None and weights.version == weights.last:
+            said = {"version": weights.version, "counts": counts.tolist()}
+            (weights.folder / CONFUSION).write_text(json.dumps(said) + "\n")
+
+    trying(task, make)

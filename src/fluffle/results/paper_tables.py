@@ -1,0 +1,252 @@
+"""Tables for people: for a terminal, for LaTeX (booktabs) and for Markdown.
+
+The head of a column names the unit of its numbers. The spread over the seeds decides how many
+digits the numbers have. The best result of a column is bold. Files in CSV, JSON and Parquet have
+all digits (``results``).
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import statistics
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from fluffle.base.durations import seconds_unit
+from fluffle.base.rows import Row, columns
+from fluffle.base.sizes import bytes_unit
+from fluffle.config.differences import shown
+from fluffle.schemas import UserError
+
+#: The column with the names of settings, if the user gave any.
+NAME = "case"
+_HEADS = {
+    **{NAME: "", "accuracy": "test accuracy", "loss": "test loss", "time_s": "time"},
+    **{
+        "updates_counted": "updates",
+        "bytes_up": "sent by clients",
+        "bytes_down": "sent to clients",
+    },
+    **{"target_updates": "updates", "target_time_s": "time", "target_bytes": "sent"},
+}
+#: The results that a table shows if the user chooses no columns. With a target accuracy, the costs
+#: of reaching this accuracy replace the time.
+_RESULTS, _COSTS = ("accuracy", "time_s"), ("target_time_s", "reached")
+
+
+@dataclass(frozen=True)
+class PrintedColumn:
+    """A column of a printed table, with its cells as text."""
+
+    head: str
+    #: The second line of the head: the unit, and the target.
+    unit: str
+    #: For each row the value, and its spread or an empty text.
+    cells: Sequence[tuple[str, str]]
+    #: The rows with the best value; empty if the column has no best value.
+    best: frozenset[int]
+    is_number: bool
+
+    @property
+    def title(self) -> str:
+        """The column's head as text on one line."""
+        return f"{self.head} {self.unit}".strip()
+
+    @property
+    def texts(self) -> list[str]:
+        """The cells without markup."""
+        return [value + (f" ± {spread}" if spread else "") for value, spread in self.cells]
+
+
+def chosen(rows: Sequence[Row], wanted: Sequence[str], settings: Sequence[str]) -> list[str]:
+    """Returns the names of the columns to print: the settings or their names, then the results.
+
+    wanted: the columns that the user has chosen. If one of them is a setting, no other columns are
+    printed. Default: the accuracy and the time, or the costs of reaching a target accuracy.
+    Raises: UserError if there is no such column.
+    """
+    there = [name for name in columns(rows) if not is_spread(name, rows)]
+    if unknown := [name for name in wanted if name not in there]:
+        raise UserError(f"There is no column {unknown[0]}. These results have {', '.join(there)}.")
+    if not wanted:
+        has_accuracy = any(row.get("accuracy") is not None for row in rows)
+        metrics = _RESULTS if has_accuracy else ("loss", "time_s")
+        costs = [n for n in _COSTS if n in there and (n != "reached" or not _all_reached(rows))]
+        wanted = [n for n in (metrics[:1] if costs else metrics) if n in there] + costs
+    first = [*([NAME] if NAME in there else settings), *(["seed"] if "seed" in there else [])]
+    if any(name in (*settings, "run", "seed") for name in wanted):
+        first = []
+    return [*first, *wanted]
+
+
+def is_spread(name: str, rows: Sequence[Row]) -> bool:
+    """Returns whether this column has the standard deviations of another column."""
+    return name.endswith("_std") and any(name.removesuffix("_std") in row for row in rows)
+
+
+def table(
+    rows: Sequence[Row], names: Sequence[str], settings: Sequence[str], target: float | None = None
+) -> list[PrintedColumn]:
+    """Returns these columns as text. Settings and seeds are shown as they were given."""
+    return [
+        _setting(rows, name)
+        if name in (*settings, "run", "seed", "seeds")
+        else _column(rows, name, target)
+        for name in names
+    ]
+
+
+def latex(made: Sequence[PrintedColumn], caption: str = "") -> str:
+    """Returns the table in LaTeX (booktabs). With a caption, LaTeX chooses the table's place."""
+    heads = [[_escaped(_capital(column.head)) for column in made]]
+    heads += [[_escaped(column.unit) for column in made]] if any(c.unit for c in made) else []
+    places = "".join("r" if column.is_number else "l" for column in made)
+    lines = [
+        rf"\begin{{tabular}}{{@{{}}{places}@{{}}}}",
+        r"\toprule",
+        *(rf"{' & '.join(head)} \\" for head in heads),
+        r"\midrule",
+        *(rf"{' & '.join(cells)} \\" for cells in _rows(made, _in_latex)),
+        *(r"\bottomrule", r"\end{tabular}"),
+    ]
+    if caption:
+        lines = [
+            *(r"\begin{table}", r"\centering", r"\small", r"\setlength{\tabcolsep}{3pt}"),
+            *(rf"\caption{{{_escaped(caption)}}}", r"\label{tab:results}", r"\medskip"),
+            *(*lines, r"\end{table}"),
+        ]
+    return "\n".join(lines) + "\n"
+
+
+def markdown(made: Sequence[PrintedColumn], caption: str = "") -> str:
+    """Returns the table in Markdown, with its caption above it."""
+    lines = [
+        f"| {' | '.join(_in_markdown(_capital(column.title), '', False) for column in made)} |",
+        f"| {' | '.join('---:' if column.is_number else '---' for column in made)} |",
+        *(f"| {' | '.join(cells)} |" for cells in _rows(made, _in_markdown)),
+    ]
+    return "\n".join([*([caption, ""] if caption else []), *lines]) + "\n"
+
+
+def _capital(head: str) -> str:
+    return head[:1].upper() + head[1:]
+
+
+def _rows(made: Sequence[PrintedColumn], form: Callable[[str, str, bool], str]) -> list[list[str]]:
+    count = len(made[0].cells) if made else 0
+    return [[form(*column.cells[i], i in column.best) for column in made] for i in range(count)]
+
+
+def _setting(rows: Sequence[Row], name: str) -> PrintedColumn:
+    values = [row.get(name) for row in rows]
+    is_number = all(isinstance(v, int | float) and not isinstance(v, bool) for v in values)
+    return _of_text(_head(name), [shown(value) for value in values], is_number)
+
+
+def _head(name: str) -> str:
+    return _HEADS.get(name, name.replace("_", " "))
+
+
+def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColumn:
+    values = [row.get(name) for row in rows]
+    head = _head(name)
+    if name == "reached":
+        texts = [
+            f"{row[name]} of {row['seeds']}" if "seeds" in row else "yes" if row[name] else "no"
+            for row in rows
+        ]
+        return _of_text(head, texts, True)
+    if any(isinstance(value, str | bool | list | dict) for value in values):
+        return _of_text(head, ["–" if value is None else str(value) for value in values], False)
+    spreads = [row.get(f"{name}_std") for row in rows]
+    spreads = spreads if any(spreads) else [None] * len(rows)  # a constant needs no spread
+    by, unit = _unit(name, max((abs(value) for value in values if value is not None), default=0))
+    most = _decimals([v / by for v in values if v is not None], [s / by for s in spreads if s])
+    cells = []
+    for value, spread in zip(values, spreads, strict=True):
+        # If a cell has a larger spread than the other cells, it gets fewer digits.
+        places = min(most, _decimals([], [spread / by])) if spread else most
+        of_both = ["" if v is None else _number(v / by, places) for v in (value, spread)]
+        cells.append(("–", "") if value is None else (of_both[0], of_both[1]))
+    under = f"({unit})" if unit else ""
+    if name.startswith("target_") and target is not None:
+        under = f"to {target * 100:.4g} % {under}".strip()
+    return PrintedColumn(head, under, cells, _best(rows, name, cells), True)
+
+
+def _of_text(head: str, texts: Sequence[str], is_number: bool) -> PrintedColumn:
+    return PrintedColumn(head, "", [(text, "") for text in texts], frozenset(), is_number)
+
+
+def _unit(name: str, most: float) -> tuple[float, str]:
+    """Returns the number by which a column's values are divided, and their new unit."""
+    if "accuracy" in name:
+        return 0.01, "%"
+    if name in ("time_s", "target_time_s"):
+        return seconds_unit(most)
+    if "bytes" in name:
+        return bytes_unit(most)
+    return 1, ""
+
+
+def _decimals(values: Sequence[float], spreads: Sequence[float]) -> int:
+    """Returns how many decimals a column needs for two significant digits of the median spread.
+    Without spreads, the largest value gets three digits. -1 means: round to tens.
+    """
+    if spreads:
+        return 1 - math.floor(math.log10(float(f"{statistics.median_low(spreads):.1e}")))
+    if all(float(value).is_integer() for value in values):  # or there are no values
+        return 0
+    return max(0, 2 - math.floor(math.log10(max(map(abs, values)))))
+
+
+def _number(value: float, places: int) -> str:
+    return f"{round(value, places):,.{max(0, places)}f}"
+
+
+def _best(rows: Sequence[Row], name: str, cells: Sequence[tuple[str, str]]) -> frozenset[int]:
+    """Returns the rows that show the best value. Equal texts are equally good. For the costs of a
+    target accuracy, only settings that reached the target with every seed are compared.
+    """
+    rises = "accuracy" in name
+    has_best = rises or "loss" in name or name.startswith("target_")
+    if not has_best or len(rows) < 2 or "seed" in rows[0]:  # seeds do not compete
+        return frozenset()
+    is_cost = name.startswith("target_")
+    known = {
+        index: row[name]
+        for index, row in enumerate(rows)
+        if row.get(name) is not None and not (is_cost and not _all_reached([row]))
+    }
+    if not known:
+        return frozenset()
+    best = (max if rises else min)(known, key=lambda index: known[index])
+    equal = frozenset(index for index in known if cells[index][0] == cells[best][0])
+    return equal if len(equal) < len(rows) else frozenset()
+
+
+def _all_reached(rows: Sequence[Row]) -> bool:
+    return all(row.get("reached") == row.get("seeds", 1) for row in rows)
+
+
+def _in_latex(value: str, spread: str, is_best: bool) -> str:
+    if not re.fullmatch(r"-?\d[\d,.]*", value):
+        return "--" if value == "–" else _escaped(value)
+    text = value.replace(",", "{,}") + (rf" \pm {spread.replace(',', '{,}')}" if spread else "")
+    return rf"$\mathbf{{{text}}}$" if is_best else f"${text}$"
+
+
+def _in_markdown(value: str, spread: str, is_best: bool) -> str:
+    text = (value + (f" ± {spread}" if spread else "")).replace("|", r"\|")
+    return f"**{text}**" if is_best else text
+
+
+def _escaped(text: str) -> str:
+    """Escape text for LaTeX, so that it looks the same with every font encoding."""
+    special = {
+        **{"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"},
+        **{"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", "±": r"$\pm$"},
+    }
+    text = "".join(special.get(c, rf"\{c}" if c in "&%$#_{}" else c) for c in text)
+    return re.sub(r"([-'`])(?=\1)", r"\1{}", text)  # LaTeX would join two such characters

@@ -1,0 +1,39 @@
+"""Figures and reports of runs. Matplotlib and Jinja2 are loaded on first use."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fluffle.base.errors import needs
+from fluffle.schemas import UserError
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+#: The choices for a curve's horizontal axis.
+BY = ("time", "updates", "bytes", "cost")
+
+
+def plot(folders: Sequence[Path], metric: str | None, by: str) -> Figure:
+    """Returns a figure with a metric of these runs as curves. Raises: UserError."""
+    if by not in BY:
+        raise UserError(f"by={by!r}: choose {', '.join(BY)}")
+    with needs("report", "Figures need {}"):
+        from fluffle.results.report.comparison import curve_of, main_curve
+        from fluffle.results.report.curves import one_metric
+        from fluffle.results.report.data import read_runs
+    runs = read_runs(folders)
+    return one_metric(runs, curve_of(runs, metric) if metric else main_curve(runs), by)
+
+
+def report(
+    folders: Sequence[Path], out: Path | None, target: float | None, price: float | None,
+    names: Sequence[str] = (),
+) -> Path:  # fmt: skip
+    """Write the report and its figures; returns the page's path. Raises: UserError."""
+    with needs("report", "Figures need {}"):
+        from fluffle.results.report.page import write_report
+    place = out or folders[0] / "report"
+    return write_report(folders, place, target=target, price=price, names=names)

@@ -1,0 +1,238 @@
+"""Curves: metrics by time, updates, bytes or cost, with a line for each series.
+
+For several seeds, the line is the mean, and the band or bar is one standard deviation (of the
+sample) to each side. The line covers the range that all seeds have in common. Values between two
+evaluations are interpolated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
+
+from fluffle.base.durations import seconds_unit
+from fluffle.base.sizes import bytes_unit
+from fluffle.results.report import style
+from fluffle.results.report.costs import common_currency, target_of, worker_hours
+from fluffle.results.report.data import Floats, RunData
+from fluffle.results.report.series import Series, are_groups, series_of
+from fluffle.schemas import UserError
+from fluffle.schemas.messages import VALIDATION
+
+X = Callable[[RunData], Floats]
+#: Metrics in percent, which may have a target.
+ACCURACIES = ("accuracy", f"{VALIDATION}accuracy")
+#: With at least this many evaluations, the axis leaves out the lowest tenth of the values.
+_MANY = 10
+#: The largest number of panels. Metrics without a panel are only in the table.
+_PANELS = 3
+#: About how many markers a curve has.
+_MARKERS = 6
+#: With more series than this, bars at the markers show the spread, because bands would merge.
+_BANDS = 3
+
+
+def by_time(runs: Sequence[RunData]) -> tuple[X, str]:
+    """Returns the time at which each version was made."""
+    by, unit = seconds_unit(max(run.elapsed_s for run in runs))
+    clocks = {run.clock for run in runs}
+    clock = clocks.pop() if len(clocks) == 1 else "time (real or virtual)"
+    return lambda run: run.versions.made_s / by, f"{clock} ({unit})"
+
+
+def by_updates(runs: Sequence[RunData]) -> tuple[X, str]:
+    """Returns the number of updates that were counted up to each version."""
+    return lambda run: run.versions.updates.astype(float), "updates counted"
+
+
+def by_bytes(runs: Sequence[RunData]) -> tuple[X, str]:
+    """Returns the number of bytes that were sent and received up to each version."""
+    by, unit = bytes_unit(max(run.versions.bytes[-1] for run in runs))
+    return lambda run: run.versions.bytes / by, f"models and updates sent ({unit})"
+
+
+def by_cost(runs: Sequence[RunData]) -> tuple[X, str]:
+    """Returns the price up to each version; without a common currency, the hours of all workers."""
+    currency = common_currency(list(runs))
+
+    def spent(run: RunData) -> Floats:
+        hours = worker_hours(run, run.versions.made_s)
+        table = run.experiment.cost
+        return hours * table.price_per_worker_hour if currency and table else hours
+
+    return spent, f"cost ({currency})" if currency else "worker-hours"
+
+
+AXES = {"time": by_time, "updates": by_updates, "bytes": by_bytes, "cost": by_cost}
+
+
+def one_metric(runs: Sequence[RunData], metric: str, by: str) -> Figure:
+    """Plots one metric of all runs. Raises: UserError if no run has measured the metric."""
+    measured = sorted(metrics_in(runs))
+    if metric not in measured:
+        raise UserError(f"There is no metric {metric!r}. These runs have {', '.join(measured)}.")
+    with mpl.rc_context(style.RC):
+        return _figure(list(runs), [metric], *AXES[by](runs))
+
+
+def progress(runs: list[RunData], by: str) -> Figure:
+    """Plots all metrics by time or another of ``AXES``, with a panel for each. Raises: Empty."""
+    found = curves_in(runs)[:_PANELS]
+    if not found:
+        raise style.Empty(
+            "no version has been evaluated yet: evaluation.every_updates sets how often Fluffle "
+            "evaluates"
+        )
+    return _figure(runs, found, *AXES[by](runs))
+
+
+def metrics_in(runs: Sequence[RunData]) -> list[str]:
+    """Returns the names of the measured metrics, beginning with those that most runs have."""
+    names = list(dict.fromkeys(name for run in runs for name in run.evaluations.names))
+    return sorted(names, key=lambda n: -sum(n in run.evaluations.names for run in runs))
+
+
+def curves_in(runs: Sequence[RunData]) -> list[str]:
+    """Returns the metrics that a run measured more than once; if there are none, all metrics."""
+    names = metrics_in(runs)
+    return [name for name in names if any(run.evaluations.count(name) > 1 for run in runs)] or names
+
+
+def metric_label(name: str) -> str:
+    """Returns a metric's name for axes and tables, with "test" if measured on test examples."""
+    part = "" if name.startswith(VALIDATION) else "test "
+    return part + name.replace("_", " ")
+
+
+def band(series: Series, x_of: X, name: str) -> tuple[Floats, Floats, Floats]:
+    """For a series, returns x, and a metric's mean and standard deviation (0 for a single run)."""
+    curves = []
+    for run in series.runs:
+        version, y = run.evaluations.measured(name)
+        if len(version):
+            curves.append((x_of(run)[version], y))
+    if len(series.runs) == 1 or not curves:
+        x, y = curves[0] if curves else (np.zeros(0), np.zeros(0))
+        return x, y, np.zeros_like(y)
+    low, high = max(x[0] for x, _ in curves), min(x[-1] for x, _ in curves)
+    x = np.unique(np.concatenate([x for x, _ in curves]))
+    x = x[(x >= low) & (x <= high)]
+    values = np.array([np.interp(x, *curve) for curve in curves])
+    spread = values.std(axis=0, ddof=1) if len(values) > 1 else np.zeros(len(x))
+    return x, values.mean(axis=0), spread
+
+
+def ends(series: Series, x_of: X, name: str) -> tuple[Floats, Floats]:
+    """Returns where the curve of each run ends: x and the metric, shape (measured runs,)."""
+    found = []
+    for run in series.runs:
+        version, y = run.evaluations.measured(name)
+        if len(version):
+            found.append((x_of(run)[version[-1]], y[-1]))
+    x, y = np.array(found, float).reshape(-1, 2).T
+    return x, y
+
+
+def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Figure:
+    series = series_of(runs)
+    differ = len({len(one.runs) for one in series}) > 1
+    labels = [one.label + f" ({len(one.runs)} seeds)" * differ for one in series]
+    shown = labels if len(series) > 1 or are_groups(series) else []
+    figure = style.NotebookFigure(
+        figsize=(style.COLUMN, 0.35 + 1.75 * len(names)), layout="constrained"
+    )
+    panels = figure.subplots(len(names), 1, squeeze=False, sharex=True)[:, 0]
+    target = target_of(runs)
+    for axes, name in zip(panels, names, strict=True):
+        by = 100 if name in ACCURACIES else 1
+        drawn = []
+        for index, one in enumerate(series):
+            x, mean, spread = band(one, x_of, name)
+            if len(x) < 2:
+                drawn.append(_draw_ends(axes, *ends(one, x_of, name), by, index))
+                continue
+            first, step = index * len(x) // (_MARKERS * len(series)), max(1, len(x) // _MARKERS)
+            axes.plot(x, mean * by, markevery=(first, step), **_marker(index), **style.line(index))
+            if len(one.runs) > 1 and len(series) > _BANDS:
+                at = slice(first, None, step)
+                look = {"fmt": "none", "elinewidth": 0.9, "capsize": 1.5, "capthick": 0.9}
+                at_markers = (x[at], mean[at] * by, spread[at] * by)
+                axes.errorbar(*at_markers, ecolor=style.colour(index), **look)
+            elif len(one.runs) > 1:
+                low, high = (mean - spread) * by, (mean + spread) * by
+                axes.fill_between(x, low, high, color=style.colour(index), alpha=0.14, linewidth=0)
+            drawn += [mean, mean + spread]
+        axes.set_ylabel(metric_label(name) + " (%)" * (name in ACCURACIES))
+        axes.set_xlim(left=0)
+        axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10]))
+        axes.xaxis.set_major_formatter(style.PLAIN)
+        _scale(axes, name, np.concatenate(drawn), target)
+        if name in ACCURACIES and target is not None:
+            _mark(axes, target)
+    panels[-1].set_xlabel(x_label)
+    if shown:
+        samples = [Line2D([], [], **_marker(i), **style.line(i)) for i in range(len(series))]
+        style.legend_above(figure, shown, samples)
+    return figure
+
+
+def _marker(index: int) -> dict[str, Any]:
+    """Returns the marker of a series, which readers recognise also in print without colours."""
+    shape = style.MARKERS[index % len(style.MARKERS)]
+    return {"marker": shape, "markersize": 3.5, "markeredgewidth": 0}
+
+
+def _draw_ends(axes: Axes, x: Floats, y: Floats, by: float, index: int) -> Floats:
+    """Draw a metric that was measured only once in each run: a point for the mean over the seeds,
+    and one standard deviation to each side. Returns the mean.
+    """
+    if not len(x):
+        return y
+    spread = {"xerr": x.std(ddof=1), "yerr": y.std(ddof=1) * by} if len(x) > 1 else {}
+    look = {**_marker(index), "color": style.colour(index), "elinewidth": 1.0}
+    axes.errorbar([x.mean()], [y.mean() * by], **spread, **look)
+    return np.array([y.mean()])
+
+
+def _mark(axes: Axes, target: float) -> None:
+    """Draw a line at the target, with its label above it."""
+    axes.axhline(target * 100, color=style.MUTED, linewidth=0.9, linestyle=(0, (2, 2)), zorder=0.5)
+    axes.annotate(
+        f"target {target * 100:.4g} %",
+        xy=(0, target * 100),  # curves come from below, so there is room at the left
+        xycoords=("axes fraction", "data"),
+        xytext=(2, 1),
+        textcoords="offset points",
+        color=style.MUTED,
+        size=7,
+        ha="left",
+        va="bottom",
+    )
+
+
+def _scale(axes: Axes, name: str, values: Floats, target: float | None) -> None:
+    """Scale the axis to the range in which runs differ, because their first steps look alike."""
+    values = values[np.isfinite(values)]
+    if not len(values):
+        return
+    if name in ("loss", f"{VALIDATION}loss"):
+        if values.min() > 0 and values.max() > 5 * values.min():
+            axes.set_yscale("log")
+            axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+            axes.yaxis.set_minor_locator(NullLocator())
+    elif name in ACCURACIES and len(values) >= _MANY:
+        low = float(np.percentile(values, 10))
+        top = max(float(values.max()), target or 0.0)
+        bottom = max(0.0, low - (top - low) * 0.1)
+        axes.set_ylim(bottom * 100, (top * 1.1 - low * 0.1) * 100)
+    if name in ACCURACIES:
+        low, high = axes.get_ylim()
+        axes.set_ylim(max(0.0, low), min(high, 100 + (100 - low) * 0.02))
+    axes.yaxis.set_major_formatter(style.PLAIN)

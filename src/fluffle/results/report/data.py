@@ -1,0 +1,275 @@
+"""A run's data as arrays: from its ledger and, for the times of turns, from its events."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.aggregator.ledger import sums
+from fluffle.aggregator.ledger.damage import of_each
+from fluffle.aggregator.ledger.personal import personal
+from fluffle.aggregator.ledger.privacy import epsilons, privacy_of
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.view import CLIENT, facts, opened, updates
+from fluffle.base.rows import columns
+from fluffle.results.export import CONFUSION
+from fluffle.results.report.names import names_of
+from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.messages import VALIDATION
+
+_log = logging.getLogger(__name__)
+
+Floats = NDArray[np.float64]
+Ints = NDArray[np.int64]
+#: Failures whose reasons share this many first characters are counted together.
+_REASON = 40
+
+
+@dataclass(frozen=True, eq=False)
+class Versions:
+    """The totals of a run up to each version. Each array has shape (versions + 1,)."""
+
+    #: Seconds since the run began, virtual or real.
+    made_s: Floats
+    #: The updates counted in this version and all earlier ones, and the bytes in both directions
+    #: until then. The bytes include updates that are not counted.
+    updates: Ints
+    bytes: Ints
+
+
+@dataclass(frozen=True, eq=False)
+class Evaluations:
+    """The evaluations of a run, ordered by version."""
+
+    version: Ints
+    #: The metrics by name. A value that was not measured is NaN.
+    metrics: Mapping[str, Floats]
+
+    def of(self, name: str) -> Floats:
+        """Returns the values of a metric; NaN if the task does not have it."""
+        return self.metrics.get(name, np.full(len(self.version), np.nan))
+
+    def measured(self, name: str) -> tuple[Ints, Floats]:
+        """Returns the versions for which a metric was measured, and the metric's values."""
+        there = np.isfinite(self.of(name))
+        return self.version[there], self.of(name)[there]
+
+    def count(self, name: str) -> int:
+        """Returns how many evaluations have measured a metric."""
+        return len(self.measured(name)[0])
+
+    @property
+    def others(self) -> list[str]:
+        """The names of the metrics besides the accuracy, the loss and the clients' accuracies."""
+        known = ("accuracy", "loss")
+        return sorted(n for n in self.metrics if n not in known and not n.startswith(CLIENT))
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the measured metrics: first the metrics on validation examples, then the
+        test metrics with more than one measurement, then the others.
+        """
+        found = [n for n in ("accuracy", "loss", *self.others) if self.count(n)]
+        first = {f"{VALIDATION}accuracy", f"{VALIDATION}loss"}
+        if first.isdisjoint(found):
+            return found
+        return sorted(found, key=lambda n: 0 if n in first else 1 + (self.count(n) == 1))
+
+    @property
+    def decisive(self) -> Floats:
+        """The accuracy on validation examples if there are any, otherwise on test examples."""
+        return self.metrics.get(f"{VALIDATION}accuracy", self.of("accuracy"))
+
+
+@dataclass(frozen=True, eq=False)
+class UpdateArrays:
+    """The aggregated updates; shape (updates,)."""
+
+    client: NDArray[np.str_]
+    worker: NDArray[np.str_]
+    base_version: Ints
+    staleness: Ints
+    #: Virtual clock: from fetching the model to the update's arrival. Real clock: the time since
+    #: the slot's last turn ended, including waiting.
+    response_s: Floats
+    #: The version in which the update was counted; -1 if it was not counted.
+    version: Ints
+
+
+@dataclass(frozen=True, eq=False)
+class TurnTimes:
+    """The turns of all clients; shape (turns,)."""
+
+    client: NDArray[np.str_]
+    start_s: Floats
+    #: For a turn that was unfinished when the run ended, the end of the run.
+    end_s: Floats
+    #: "arrived", "lost", "stopped" or "open" (at the end of the run).
+    outcome: NDArray[np.str_]
+
+
+@dataclass(frozen=True, eq=False)
+class RunData:
+    """One run of a report."""
+
+    folder: Path
+    #: The run's name in legends and tables.
+    label: str
+    status: str
+    #: The reason for the end, in a line.
+    detail: str
+    virtual: bool
+    experiment: Experiment
+    elapsed_s: float
+    versions: Versions
+    evaluations: Evaluations
+    updates: UpdateArrays
+    dropouts: int
+    #: The traffic of all clients, by what became of their messages (``sums.traffic``).
+    traffic: dict[str, sums.Traffic]
+    #: The number of rejected messages, and of failed trainings, for each reason.
+    rejected: Counter[str]
+    failures: Counter[str]
+    #: The privacy loss of any client up to each version; empty without [privacy].
+    epsilon: Floats
+    #: What epsilon depends on: the definition of neighbouring runs, and caveats.
+    privacy: dict[str, Any] | None
+    #: Shape (true classes, predicted classes); None if the last version's matrix does not exist.
+    confusion: Ints | None
+    #: Mean, spread and other numbers of clients' own models; empty if they have none.
+    personal: Mapping[str, float]
+    #: None if the folder has no events. Only the virtual clock records events.
+    turns: TurnTimes | None
+    #: The name that the user gave to the run's settings; empty if there is none.
+    name: str = ""
+
+    @property
+    def clock(self) -> str:
+        """The name of the time axis in figures: virtual or real time."""
+        return "virtual time" if self.virtual else "time"
+
+
+def read_runs(folders: Sequence[Path]) -> list[RunData]:
+    """Read the runs in these folders, except for damaged ones (``of_each``). Raises: UserError."""
+    labels = dict(zip(folders, _labels(folders), strict=True))
+    names = names_of(folders)
+    return of_each(
+        folders,
+        lambda folder: replace(read_run(folder, labels[folder]), name=names.get(folder, "")),
+    )
+
+
+def read_run(folder: Path, label: str) -> RunData:
+    """Read the run in this folder, finished or not. Raises: UserError."""
+    with opened(folder) as ledger:
+        now = facts(ledger)
+        if now.version < 0:
+            raise UserError(f"{folder} has nothing to report yet: the run has no version")
+        spent = _epsilons(ledger)
+        return RunData(
+            folder=folder,
+            label=label,
+            status=now.status,
+            detail=now.detail,
+            virtual=now.virtual,
+            experiment=now.experiment,
+            elapsed_s=now.elapsed_s,
+            versions=_versions(ledger),
+            evaluations=_evaluations(ledger),
+            updates=_updates(ledger),
+            dropouts=now.dropouts,
+            traffic=sums.traffic(ledger),
+            rejected=Counter(now.rejected),
+            failures=Counter(sums.failures_by_reason(ledger, _REASON)),
+            epsilon=np.array([0.0, *(value for _, value in spent)] if spent else [], float),
+            privacy=privacy_of(ledger),
+            confusion=_confusion(folder / CONFUSION, now.version),
+            personal=personal(ledger) or {},
+            turns=_turns(folder / "events.jsonl", now.elapsed_s),
+        )
+
+
+def _epsilons(ledger: LedgerReader) -> list[tuple[int, float]]:
+    try:
+        return epsilons(ledger)
+    except UserError as error:  # the rest of the report does not need the library
+        _log.warning("The report leaves out epsilon: %s", error)
+        return []
+
+
+def _versions(ledger: LedgerReader) -> Versions:
+    _, made_s, updates, sizes = zip(*sums.counted_by_version(ledger), strict=True)
+    return Versions(np.array(made_s, float), np.cumsum(updates), np.cumsum(sizes))
+
+
+def _evaluations(ledger: LedgerReader) -> Evaluations:
+    rows = ledger.evaluations()
+    found = [json.loads(text) for _, text, *_ in rows]
+    metrics = {n: np.array([m.get(n, np.nan) for m in found], float) for n in columns(found)}
+    return Evaluations(np.array([version for version, *_ in rows], np.int64), metrics)
+
+
+def _updates(ledger: LedgerReader) -> UpdateArrays:
+    names = ("client", "worker", "base_version", "staleness", "slot_s", "version")
+    kinds = (np.str_, np.str_, np.int64, np.int64, float, np.int64)
+    found = updates(ledger, names, "turn")
+    rows = [(*row, -1 if version is None else version) for *row, version in found]
+    return UpdateArrays(*_columns(rows, kinds))
+
+
+def _columns(rows: Sequence[Sequence[Any]], kinds: Sequence[type]) -> Iterator[NDArray[Any]]:
+    """Returns the columns of these rows as arrays of these types."""
+    columns = zip(*rows, strict=True) if rows else ((),) * len(kinds)
+    return map(np.array, columns, kinds)
+
+
+def _confusion(path: Path, version: int) -> Ints | None:
+    if not path.is_file():
+        return None
+    try:
+        found = json.loads(path.read_text(encoding="utf-8"))
+        counts = np.array(found["counts"], np.int64)
+        if counts.ndim != 2 or counts.shape[0] != counts.shape[1]:
+            raise ValueError("not square")
+    except (ValueError, KeyError, TypeError):
+        raise UserError(f"{path} is not a confusion matrix. Remove the file.") from None
+    # If the version differs, the run has continued after the export.
+    return counts if found["version"] == version else None
+
+
+def _turns(path: Path, elapsed_s: float) -> TurnTimes | None:
+    if not path.is_file():
+        return None
+    started: dict[int, tuple[str, float]] = {}
+    ended: dict[int, tuple[float, str]] = {}
+    with path.open(encoding="utf-8") as lines:
+        for number, line in enumerate(lines, 1):
+            try:
+                event: dict[str, Any] = json.loads(line)
+                if event["event"] == "start":
+                    started.setdefault(event["turn"], (event["client"], event["at"]))
+                    # The turn was stopped and continues with a newer model.
+                    ended.pop(event["turn"], None)
+                elif event["event"] in ("arrived", "lost", "stopped"):
+                    ended[event["turn"]] = (event["at"], event["event"])
+            except (ValueError, KeyError, TypeError):
+                raise UserError(f"{path}: line {number} is not an event of a run") from None
+    rows = [(*start, *ended.get(turn, (elapsed_s, "open"))) for turn, start in started.items()]
+    return TurnTimes(*_columns(rows, (np.str_, float, float, np.str_)))
+
+
+def _labels(folders: Sequence[Path]) -> list[str]:
+    """Returns the folders' names. If two names are equal, returns all paths instead."""
+    names = [folder.resolve().name for folder in folders]
+    labels = names if len(set(names)) == len(names) else [str(folder) for folder in folders]
+    # A folder's name may contain bytes that are not valid text. Figures cannot draw them.
+    return [os.fsencode(label).decode("utf-8", "replace") for label in labels]

@@ -1,0 +1,166 @@
+"""The report: a self-contained HTML page, and its figures as files."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import matplotlib as mpl
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup, escape
+
+from fluffle.base.outputs import may_fill, trying_to
+from fluffle.results.report import tables
+from fluffle.results.report.costs import target_of
+from fluffle.results.report.data import RunData, read_runs
+from fluffle.results.report.figures import PICTURES, Picture
+from fluffle.results.report.interactive import INTERACTIVE, write_interactive
+from fluffle.results.report.series import Series, are_groups, renamed, series_of, together
+from fluffle.results.report.style import RC, Empty, inline, save
+from fluffle.schemas.experiment import CostTable
+
+PAGE = "report.html"
+#: The end of the title in all pages that Fluffle writes.
+_OURS = ": Fluffle report</title>"
+_UNFINISHED = (
+    f"<!doctype html><title>Unfinished{_OURS}<p>This report is unfinished. Run fluffle report "
+    "again.\n"
+)
+#: The largest number of series in figures that need a panel for each.
+_PANELS = 4
+#: With more series than this, tables have a row for each series instead of a column.
+_COLUMNS = 5
+
+
+def write_report(
+    folders: Sequence[Path],
+    out: Path,
+    *,
+    target: float | None = None,
+    price: float | None = None,
+    names: Sequence[str] = (),
+) -> Path:
+    """Write the page and its figures to ``out``; returns the page's path. Raises: UserError.
+
+    target: an accuracy in (0, 1]. price: the price of a worker-hour. Default: the experiments'
+    values. names: a name for each series. Default: the sweep's names, or the settings that differ.
+    """
+    runs = [_with(run, target, price) for run in read_runs(folders)]
+    if names:
+        runs = renamed(runs, names)
+    figures = [f"{picture.name}.{kind}" for picture in PICTURES for kind in ("svg", "pdf")]
+    may_fill(out, [*figures, INTERACTIVE], PAGE, _OURS)
+    with trying_to(f"write the report to {out}"):
+        out.mkdir(parents=True, exist_ok=True)
+        page = out / PAGE
+        if not page.exists():  # marks the folder as a report's, even if this process is interrupted
+            page.write_text(_UNFINISHED, encoding="utf-8")
+        sections, left_out = _draw(runs, out)
+        moving = write_interactive(runs, _title(runs), out)
+        text = _render(runs, sections, left_out, interactive=moving is not None)
+        page.write_text(text, encoding="utf-8")
+    return page
+
+
+def _with(run: RunData, target: float | None, price: float | None) -> RunData:
+    """Returns the run with a new target accuracy and a new price, if they are given."""
+    tables: dict[str, object] = {}
+    if target is not None:
+        stop = run.experiment.experiment
+        tables["experiment"] = stop.model_copy(update={"target_accuracy": target})
+    if price is not None:
+        currency = {"currency": run.experiment.cost.currency} if run.experiment.cost else {}
+        tables["cost"] = CostTable(price_per_worker_hour=price, **currency)
+    return replace(run, experiment=run.experiment.model_copy(update=tables))
+
+
+#: A figure on the page, with its caption, SVG element and width.
+Section = tuple[Picture, str, Markup, str]
+
+
+def _draw(runs: list[RunData], out: Path) -> tuple[list[Section], list[str]]:
+    """Draw and save the figures. Returns those for the page, and why others are missing."""
+    sections, left_out = [], []
+    series = series_of(runs)
+    drawn = {
+        "all": runs,
+        "together": [together(one) for one in series],
+        "first": [replace(one.first, label=one.label) for one in series][:_PANELS],
+    }
+    for picture in PICTURES:
+        try:
+            with mpl.rc_context(RC):
+                figure = picture.draw(drawn[picture.of])
+        except Empty as why:
+            left_out += [f"{picture.title}: {why}."] if str(why) else []
+            for path in (out / f"{picture.name}.svg", out / f"{picture.name}.pdf"):
+                path.unlink(missing_ok=True)  # from an earlier report
+            continue
+        svg = Markup(inline(save(figure, out, picture.name), picture.name))
+        # Do not enlarge small figures: their text would be larger than the page's.
+        width = f"{math.ceil(figure.get_figwidth() * 130)}px"
+        sections.append((picture, _caption(picture, series), svg, width))
+    return sections, left_out
+
+
+def _with_ratio(text: str, ratio: str) -> Markup:
+    return escape(text) + (Markup(" <small>{}</small>").format(ratio) if ratio else "")
+
+
+def _caption(picture: Picture, series: list[Series]) -> str:
+    """Returns the text below a figure, including which runs it shows."""
+    said = picture.caption
+    if are_groups(series):
+        said += {
+            "all": (
+                " Lines are means over seeds, in the range that all seeds have in common. Bands or "
+                "bars show one standard deviation to each side."
+            ),
+            "together": " Combines the turns of all seeds.",
+            "first": " Shows the first seed of each series.",
+        }[picture.of]
+    if picture.of == "first" and len(series) > _PANELS:
+        said += f" Only the first {_PANELS} of {len(series)} series are shown."
+    return said
+
+
+def _title(runs: list[RunData]) -> str:
+    labels = [one.label for one in series_of(runs)]
+    return ", ".join(labels) if len(labels) <= _COLUMNS else f"{len(runs)} runs"
+
+
+def _render(
+    runs: list[RunData], sections: list[Section], left_out: list[str], *, interactive: bool
+) -> str:
+    environment = Environment(
+        loader=PackageLoader("fluffle.results.report", "."),
+        autoescape=True,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        undefined=StrictUndefined,
+    )
+    target = target_of(runs)
+    if target is None:
+        why = "no target accuracy is set (experiment.target_accuracy or --target)"
+        left_out = [f"Updates, time, bytes and cost to a target accuracy: {why}.", *left_out]
+    labels = [one.label for one in series_of(runs)]
+    metric, compared = tables.comparison(runs)
+    spent = tables.to_target(runs)
+    many = len(labels) > _COLUMNS
+    return environment.get_template("page.html.j2").render(
+        title=_title(runs),
+        interactive=INTERACTIVE if interactive else "",
+        labels=labels,
+        many=many,
+        settings=tables.settings(runs),
+        metric=metric,
+        compared=compared,
+        facts=tables.facts(runs),
+        target_text=None if target is None else f"{target * 100:.4g} %",
+        to_target=bool(spent),
+        target_cells={name: [_with_ratio(*cell) for cell in cells] for name, cells in spent},
+        sections=sections,
+        left_out=left_out,
+    )

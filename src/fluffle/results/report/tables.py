@@ -1,0 +1,312 @@
+"""The tables of a report as text, with a column for each series of runs.
+
+For several seeds, a cell contains the mean and the standard deviation of the sample.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import numpy as np
+
+from fluffle.aggregator.ledger.sums import Traffic
+from fluffle.base.durations import seconds_unit
+from fluffle.base.sizes import bytes_unit
+from fluffle.results.report.comparison import last_measured, main_metric, paired
+from fluffle.results.report.costs import Spent, common_currency, reached, spent, target_of
+from fluffle.results.report.curves import ACCURACIES, metric_label
+from fluffle.results.report.data import RunData
+from fluffle.results.report.series import Series, are_groups, differing, series_of
+from fluffle.results.report.style import digits
+from fluffle.schemas.messages import VALIDATION
+
+#: A name, then a cell for each series: its text, and its ratio to the first series.
+Row = tuple[str, list[tuple[str, str]]]
+Value = Callable[[RunData], float | None]
+#: Formats a mean and a standard deviation, which is None for a single value.
+Form = Callable[[float, float | None], str]
+
+
+def facts(runs: list[RunData]) -> dict[str, list[str]]:
+    """Returns the runs' settings and results as rows: a name, then a cell for each series."""
+    series = series_of(runs)
+    rows: dict[str, Callable[[Series], str]] = {
+        "strategy": _same(_strategy),
+        "task": _same(
+            lambda run: f"{run.experiment.task.name}, {run.experiment.everybody:,} clients"
+        ),
+        "status": _statuses,
+        "test accuracy at the end": _last("accuracy", _percents),
+        _best_of(runs): _mean(_best, _percents),
+        **_others(runs),
+        "accuracy of the worst client": _last("client_accuracy_worst", _percents),
+        "spread of clients' accuracy": _last("client_accuracy_std", _points),
+        "own models, mean accuracy": _personal("accuracy_mean", _percents),
+        "own models, worst accuracy": _personal("accuracy_worst", _percents),
+        "own models, spread of accuracy": _personal("accuracy_std", _points),
+        "versions": _mean(lambda run: len(run.versions.made_s) - 1, _counts),
+        "updates counted": _mean(lambda run: float(run.versions.updates[-1]), _counts),
+        "time": _times,
+        "sent": _mean(lambda run: _sent(run.traffic), _sizes),
+        "sent but not counted": _in_vain,
+        "dropouts": _mean(lambda run: run.dropouts, _counts),
+        "rejected": _mean(lambda run: sum(run.rejected.values()), _counts),
+        "failures": _mean(lambda run: sum(run.failures.values()), _counts),
+        "privacy": _same(_privacy),
+        "privacy caveats": _same(_caveats),
+        "worker-hours": _mean(lambda run: spent(run, -1).worker_hours, _digits),
+        "cost": _costs,
+    }
+    table = {name: [cell(one) for one in series] for name, cell in rows.items()}
+    return {name: cells for name, cells in table.items() if set(cells) != {"–"}}
+
+
+def settings(runs: list[RunData]) -> dict[str, list[str]]:
+    """Returns the settings that differ between the series, and their seeds; nothing for one run."""
+    if len(runs) < 2:
+        return {}
+    series = series_of(runs)
+    rows = differing([one.first for one in series])
+    rows.pop("experiment.seed", None)
+    return rows | {"seed": [_seeds(one) for one in series]}
+
+
+def to_target(runs: list[RunData]) -> list[Row]:
+    """Returns rows with the costs of each series until the target. No target: no rows."""
+    target = target_of(runs)
+    if target is None:
+        return []
+    series = series_of(runs)
+    there = [[_at_target(run, target) for run in one.runs] for one in series]
+    has_cost = any(s is not None and s.cost is not None for group in there for s in group)
+    currency = common_currency(runs)
+    measures: list[tuple[str, Callable[[Spent], float | None], Form]] = [
+        ("updates", lambda s: s.updates, _counts),
+        ("time", lambda s: s.time_s, _durations),
+        ("sent", lambda s: s.bytes, _sizes),
+        ("worker-hours", lambda s: s.worker_hours, _digits),
+    ]
+    if has_cost:
+        measures.append(("cost", lambda s: s.cost, _digits))
+    rows: list[Row] = []
+    for name, value, form in measures:
+        # Times of different clocks, and prices in different currencies, cannot be compared.
+        alike = len({run.virtual for run in runs}) == 1 or name in ("updates", "sent")
+        alike = alike and (name != "cost" or currency is not None)
+        first = None
+        cells = []
+        for index, (one, group) in enumerate(zip(series, there, strict=True)):
+            got = [s for s in group if s is not None]
+            if not got:
+                cells.append((_never(one), ""))
+                continue
+            found = [v for s in got if (v := value(s)) is not None]
+            text = _spread(found, form)
+            if name == "cost" and found and (table := one.first.experiment.cost):
+                text = f"{text} {table.currency}"
+            if len(got) < len(group):
+                text = f"{text} (reached by {len(got)} of {len(group)} runs)"
+            mine = float(np.mean(found)) if found else None
+            ratio = f"{digits(mine / first, 2)} ×" if first and mine is not None else ""
+            if index == 0 and alike:
+                first = mine
+            cells.append((text, ratio))
+        rows.append((name, cells))
+    return rows
+
+
+def comparison(runs: list[RunData]) -> tuple[str, list[tuple[str, str, str, str]]]:
+    """Compare each series with the first one, over the seeds that both have.
+
+    Returns the metric, and one row for each later series: its label, its difference from the first
+    series with a 95 % confidence interval, p, and the number of common seeds. There are no rows if
+    no series has two seeds, or if SciPy is not installed.
+    """
+    series, metric = series_of(runs), main_metric(runs)
+    if not are_groups(series) or len(series) < 2:
+        return metric, []
+    by, unit = (100, " points") if metric == "accuracy" else (1, "")
+    rows = []
+    for other in series[1:]:
+        try:
+            found = paired(series[0], other, metric)
+        except ModuleNotFoundError:
+            return metric, []
+        if found is None:
+            rows.append((other.label, "–", "–", "fewer than two common seeds"))
+            continue
+        value, half, p, seeds = found
+        value, half = value * by, half * by
+        sure = f"{value:+.3g}{unit} [{value - half:+.3g}, {value + half:+.3g}]"
+        rows.append((other.label, sure, "below 0.001" if p < 0.001 else f"{p:.2g}", str(seeds)))
+    return metric, rows
+
+
+# ---- cells
+
+
+def _same(text: Callable[[RunData], str]) -> Callable[[Series], str]:
+    return lambda series: text(series.first)
+
+
+def _mean(value: Value, form: Form) -> Callable[[Series], str]:
+    return lambda series: _spread([v for r in series.runs if (v := value(r)) is not None], form)
+
+
+def _last(metric: str, form: Form) -> Callable[[Series], str]:
+    """Returns a function that makes a cell with the last value of a metric."""
+    return _mean(partial(last_measured, metric=metric), form)
+
+
+def _spread(values: Sequence[float], form: Form) -> str:
+    if not values:
+        return "–"
+    spread = float(np.std(values, ddof=1)) if len(values) > 1 else None
+    return form(float(np.mean(values)), spread)
+
+
+def _others(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
+    """Returns the last values of the other metrics, and the loss if a run has no accuracy."""
+    names = sorted({name for run in runs for name in run.evaluations.others})
+    if not all(run.evaluations.count("accuracy") for run in runs):
+        names = ["loss", *names]
+    return {
+        f"{metric_label(name)} at the end": _last(
+            name, _percents if name in ACCURACIES else _digits
+        )
+        for name in names
+    }
+
+
+def _statuses(series: Series) -> str:
+    texts = [run.status + f": {run.detail}" * (run.status == "failed") for run in series.runs]
+    counts = Counter(texts)
+    if len(counts) == 1:
+        return texts[0]
+    return ", ".join(f"{count} {text}" for text, count in counts.most_common())
+
+
+def _times(series: Series) -> str:
+    text = _mean(lambda run: run.elapsed_s, _durations)(series)
+    return f"{text}{' (virtual)' if series.first.virtual else ''}"
+
+
+def _costs(series: Series) -> str:
+    table = series.first.experiment.cost
+    text = _mean(lambda run: spent(run, -1).cost, _digits)(series)
+    return "–" if table is None else f"{text} {table.currency}"
+
+
+def _seeds(series: Series) -> str:
+    seeds = series.seeds
+    if len(seeds) == 1:
+        return str(seeds[0])
+    if list(seeds) == list(range(seeds[0], seeds[0] + len(seeds))):
+        return f"{seeds[0]} to {seeds[-1]}"
+    return ", ".join(map(str, seeds)) if len(seeds) <= 6 else f"{len(seeds)} seeds"
+
+
+def _strategy(run: RunData) -> str:
+    experiment = run.experiment
+    who = (
+        f"cohorts of {experiment.concurrency:,}"
+        if experiment.participation.mode == "cohort"
+        else f"{experiment.concurrency:,} in flight"
+    )
+    if experiment.residents:
+        who = f"{who}, {len(experiment.residents):,} sites"
+    mu = experiment.training.proximal_mu
+    name = experiment.aggregation.strategy + (f" with FedProx, mu = {mu:g}" if mu else "")
+    return f"{name}, K = {experiment.quorum:,}, {who}"
+
+
+def _privacy(run: RunData) -> str:
+    found = run.privacy
+    if found is None or not len(run.epsilon):
+        return "–"
+    return f"epsilon {digits(run.epsilon[-1])}, delta {found['delta']:g} ({found['adjacency']})"
+
+
+def _caveats(run: RunData) -> str:
+    """Returns the reasons why the privacy guarantee may not hold."""
+    return "; ".join(run.privacy["caveats"]) if run.privacy and run.privacy["caveats"] else "–"
+
+
+def _never(series: Series) -> str:
+    runs = len(series.runs)
+    who = "not reached" if runs == 1 else f"not reached by any of {runs} runs"
+    return f"{who}, best {_mean(_best, _percents)(series)}"
+
+
+# ---- values
+
+
+def _at_target(run: RunData, target: float) -> Spent | None:
+    version = reached(run, target)
+    return None if version is None else spent(run, version)
+
+
+def _best_of(runs: list[RunData]) -> str:
+    """Returns the name of the value that ``_best`` returns."""
+    on_validation = [f"{VALIDATION}accuracy" in run.evaluations.metrics for run in runs]
+    part = "test" if not any(on_validation) else "validation" if all(on_validation) else "measured"
+    return f"best {part} accuracy"
+
+
+def _best(run: RunData) -> float | None:
+    """Returns the best accuracy, by the metric that also selects ``best.keras``."""
+    measured = run.evaluations.decisive[np.isfinite(run.evaluations.decisive)]
+    return float(measured.max()) if len(measured) else None
+
+
+def _personal(name: str, form: Form) -> Callable[[Series], str]:
+    """Returns a function that makes a cell with one measure of the clients' own models."""
+    return _mean(lambda run: run.personal.get(name), form)
+
+
+# ---- forms
+
+
+def _percents(value: float, spread: float | None, unit: str = "%") -> str:
+    around = "" if spread is None else f" ± {spread * 100:.1f}"
+    return f"{value * 100:.1f}{around} {unit}"
+
+
+_points = partial(_percents, unit="points")
+
+
+def _counts(value: float, spread: float | None) -> str:
+    return f"{value:,.0f}" + (f" ± {digits(spread, 2)}" if spread else "")
+
+
+def _digits(value: float, spread: float | None) -> str:
+    return digits(value) + ("" if spread is None else f" ± {digits(spread, 2)}")
+
+
+def _durations(value: float, spread: float | None) -> str:
+    by, unit = seconds_unit(value)
+    return f"{_digits(value / by, None if spread is None else spread / by)} {unit}"
+
+
+def _sizes(value: float, spread: float | None) -> str:
+    by, unit = bytes_unit(int(value))
+    return f"{_digits(value / by, None if not spread else spread / by)} {unit}"
+
+
+def _sent(traffic: dict[str, Traffic]) -> int:
+    return sum(t.bytes_up + t.bytes_down for t in traffic.values())
+
+
+def _in_vain(series: Series) -> str:
+    """Returns the traffic of messages that no version counts, and their most frequent outcomes."""
+    others = [{k: t for k, t in run.traffic.items() if k != "counted"} for run in series.runs]
+    if not any(others):
+        return "–"
+    messages: Counter[str] = Counter()
+    for one in others:
+        messages.update({name: traffic.messages for name, traffic in one.items()})
+    most = ", ".join(f"{n:,} {name.replace('_', ' ')}" for name, n in messages.most_common(3))
+    all_of = "" if len(others) == 1 else ", all seeds together"
+    return f"{_spread([_sent(one) for one in others], _sizes)} ({most}{all_of})"

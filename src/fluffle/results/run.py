@@ -1,0 +1,225 @@
+"""A run as an object: its numbers as tables, its model, its curves, and its checks."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from functools import cached_property
+from html import escape
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fluffle.aggregator import verify as checks
+from fluffle.aggregator.ledger.damage import blamed
+from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.record import data_of
+from fluffle.aggregator.ledger.summary import kept_summary, summarise
+from fluffle.aggregator.ledger.view import Facts, facts, opened
+from fluffle.plugins.registry import usual_code
+from fluffle.results.frames import frame, update_rows
+from fluffle.schemas import Experiment, Plan, Tensors, UserError
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+
+@dataclass(frozen=True)
+class Verified:
+    """The result of a run's checks. It counts as true if the checks found no problem."""
+
+    #: A line for each problem.
+    problems: tuple[str, ...]
+    #: What a replay recomputed, in a line; None without a replay.
+    replayed: str | None = None
+
+    def __bool__(self) -> bool:
+        return not self.problems
+
+    def __str__(self) -> str:
+        if self.problems:
+            return "wrong: " + "; ".join(self.problems)
+        return "ok" + (f": {self.replayed}" if self.replayed else "")
+
+
+class Run:
+    """A run in its folder, finished or not. Each property reads the folder again.
+
+    >>> run = fl.load("runs/first")                                         # doctest: +SKIP
+    >>> run.accuracy, run.history["validation_accuracy"].max()              # doctest: +SKIP
+    """
+
+    def __init__(
+        self, folder: str | Path, *, code: str | Path | None = None, data: str | Path | None = None
+    ) -> None:
+        """The arguments are those of ``fl.load``. Raises: UserError if the folder has no run."""
+        self.folder = Path(folder)
+        self.code = None if code is None else Path(code)
+        self._data = None if data is None else Path(data).resolve()
+        with opened(self.folder) as ledger:
+            self._meta = ledger.meta
+        if "experiment" not in self._meta:
+            raise UserError(f"{self.folder} does not contain a run yet")
+
+    # ---- what it is
+
+    @property
+    def id(self) -> str:
+        """The run's unique id."""
+        return self._meta["run_id"]
+
+    @property
+    def clock(self) -> str:
+        """ "real" or "virtual"."""
+        return self._meta.get("clock", "real")
+
+    @cached_property
+    def experiment(self) -> Experiment:
+        """All settings of the run. Raises: UserError."""
+        with blamed(self.folder):
+            return Experiment.stored(self._meta["experiment"])
+
+    @property
+    def summary(self) -> dict[str, Any]:
+        """The summary that ``fluffle run --json`` prints."""
+        if self.status != "running" and (kept := kept_summary(self.folder)):
+            return kept
+        with opened(self.folder) as ledger:
+            return {**summarise(ledger), "folder": str(self.folder)}
+
+    @property
+    def status(self) -> str:
+        """ "running", "stopped", "finished", "failed" or "aborted"."""
+        return self._facts.status
+
+    @property
+    def accuracy(self) -> float | None:
+        """The last evaluated version's accuracy on test examples; None if there is none (yet)."""
+        return self._facts.metrics.get("accuracy")
+
+    @property
+    def loss(self) -> float | None:
+        """The loss of the last evaluated version on test examples."""
+        return self._facts.metrics.get("loss")
+
+    # ---- its numbers
+
+    @property
+    def history(self) -> pd.DataFrame:
+        """A row for each version, with the columns of ``fluffle export --format csv``.
+
+        Raises: UserError if pandas is not installed.
+        """
+        with opened(self.folder) as ledger:
+            return frame(history(ledger), "version")
+
+    @property
+    def updates(self) -> pd.DataFrame:
+        """A row for each aggregated update. Raises: UserError if pandas is not installed."""
+        return frame(update_rows(self.folder))
+
+    # ---- its model
+
+    def weights(self, version: int | str = "last") -> Tensors:
+        """Returns a version's arrays as a dict by name. version: "last", "best" or a number.
+
+        Raises: UserError if the run folder no longer contains this version.
+        """
+        from fluffle.results.export import read_weights
+
+        with opened(self.folder) as ledger:
+            return read_weights(ledger, str(version)).tensors
+
+    @property
+    def model(self) -> Any:
+        """The last version as a compiled Keras model. For an ArrayTask, the value is a dict of the
+        task's arrays.
+
+        Raises: UserError.
+        """
+        return self.model_of("last")
+
+    def model_of(self, version: int | str) -> Any:
+        """Returns the model of a version ("last", "best" or a number), like ``model``."""
+        from fluffle.worker.engines.runtime import configure
+        from fluffle.worker.tasks.arrays import ArrayTask
+        from fluffle.worker.tasks.registry import load_task, trying
+
+        configure(os.cpu_count() or 1)
+        code, data = self.code or usual_code(), self._data or data_of(self.folder)
+        plan = Plan.of(self.experiment, "delta", code=code, data=data)
+        tensors, task = self.weights(version), load_task(plan)
+        if isinstance(task, ArrayTask):
+            return {name.partition("/")[2]: array for name, array in tensors.items()}
+        from fluffle.worker.training.saving import keras_model
+
+        return trying(task, lambda: keras_model(plan, tensors))
+
+    # ---- what it looks like
+
+    def plot(self, metric: str | None = None, by: str = "time") -> Figure:
+        """Plot a metric by "time", "updates", "bytes" or "cost"; returns a Matplotlib figure.
+
+        metric: the default is the first metric that was measured during the whole run, usually the
+        accuracy on validation examples. Raises: UserError if the run has no such metric.
+        """
+        from fluffle.results.pictures import plot
+
+        return plot([self.folder], metric, by)
+
+    def report(
+        self, out: str | Path | None = None, *, target: float | None = None,
+        price: float | None = None,
+    ) -> Path:  # fmt: skip
+        """Write ``report.html`` and its figures; returns the page's path.
+
+        out: the default is ``report`` in the run folder. target, price: as for ``fluffle
+        report``. Raises: UserError.
+        """
+        from fluffle.results.pictures import report
+
+        return report([self.folder], Path(out) if out else None, target, price)
+
+    def verify(self, replay: bool = False) -> Verified:
+        """Check that the run's record has no errors, as ``fluffle verify`` does. With ``replay``,
+        also recompute the run's versions.
+
+        Raises: UserError if the run did not store its updates.
+        """
+        with opened(self.folder) as ledger:
+            problems = checks.verify(ledger)
+            if problems or not replay:
+                return Verified(tuple(problems))
+            found = checks.replay(ledger)
+        return Verified((found.problem,) if found.problem else (), str(found))
+
+    # ---- in a notebook
+
+    def __repr__(self) -> str:
+        words = [value if key == "status" else f"{key} {value}" for key, value in self._shown()]
+        return f"<fluffle.Run {self.folder}: {', '.join(words)}>"
+
+    def _repr_html_(self) -> str:
+        rows = [("run", str(self.folder)), *self._shown()]
+        cells = "".join(
+            f"<tr><th style='text-align:left'>{escape(k)}</th><td>{escape(v)}</td></tr>"
+            for k, v in rows
+        )
+        return f"<table>{cells}</table>"
+
+    def _shown(self) -> list[tuple[str, str]]:
+        from fluffle.monitor.display import readable
+
+        now = self._facts
+        return [
+            ("status", now.status),
+            ("version", f"{max(0, now.version)} of {now.experiment.experiment.versions}"),
+            ("updates", f"{now.counted:,}"),
+            *([("failures", f"{now.failures:,}")] if now.failures else []),
+            *readable(now.metrics),
+        ]
+
+    @property
+    def _facts(self) -> Facts:
+        with opened(self.folder) as ledger:
+            return facts(ledger)

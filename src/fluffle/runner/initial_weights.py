@@ -1,0 +1,132 @@
+"""Weights of version 0 from a file: ``--initial``.
+
+A weights file from a run's folder, or a ``.npz`` from ``fluffle export``, is used unchanged. An
+aggregator has no Keras, so another process reads Keras models.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+import zipfile
+from pathlib import Path
+
+import numpy as np
+
+from fluffle.aggregator.coordinator.admission import check_initial
+from fluffle.aggregator.ledger.view import opened, recorded
+from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.strategies.base import model_of
+from fluffle.aggregator.strategies.registry import make_strategy
+from fluffle.plugins import user_code
+from fluffle.plugins.registry import usual_code
+from fluffle.runner.child_process import Answer, apart
+from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.schemas.codec import unpack
+from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
+
+_log = logging.getLogger(__name__)
+
+#: Arrays with these prefixes belong to a strategy or to one client, not to the model.
+_OTHERS = ("server/", "personal/", "own/")
+
+
+def initial_weights(path: Path, experiment: Experiment, code: Path | None = None) -> Tensors:
+    """Read the weights of version 0 from a file. Log which weights a Keras model lacks.
+
+    code: as for ``fitted``. Raises: UserError if the file cannot be read, or if nothing fits.
+    """
+    if not path.is_file():
+        raise UserError(f"--initial: there is no file {path}")
+    if path.suffix == ".keras":
+        return _from_keras(path, experiment, code or usual_code())
+    if path.suffix == ".h5":
+        raise UserError(
+            f"--initial {path}: this file does not contain the names of layers. Save the whole "
+            "model with model.save('model.keras')."
+        )
+    try:
+        if path.suffix == ".npz":
+            with np.load(path) as arrays:
+                found = dict(arrays)
+        else:
+            found = unpack(path.read_bytes())[1] or {}
+    except (OSError, ValueError, zipfile.BadZipFile) as error:
+        raise UserError(f"Cannot read weights from {path}: {error}") from error
+    weights = {k.removeprefix("model/"): a for k, a in found.items() if not k.startswith(_OTHERS)}
+    check_initial(weights)
+    return weights
+
+
+def fitted(weights: Tensors, experiment: Experiment, code: Path | None = None) -> Tensors:
+    """Build the task's model in this process; returns these weights with the model's dtypes.
+
+    code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``. Raises: UserError if
+    the weights do not fit the model.
+    """
+    from fluffle.worker.engines.registry import make_trainer
+
+    ours = spec(make_trainer(Plan.of(experiment, "delta", code=code)).initial())
+    as_ours = {}
+    for name in [*ours, *weights]:
+        array, (dtype, shape) = weights.get(name), ours.get(name, ("", ()))
+        fits = array is not None and (
+            dtype_name(array) == dtype or ("float" in dtype and is_float(array))
+        )
+        if array is None or array.shape != shape or not fits:
+            there = "missing" if array is None else f"{dtype_name(array)}{list(array.shape)}"
+            here = f"{dtype}{list(shape)}" if name in ours else "nothing"
+            raise UserError(
+                f"--initial: these weights do not fit the model of {experiment.task.name}: {name} "
+                f"is {there} in the file, but {here} in the task"
+            )
+        as_ours[name] = array.astype(DTYPES[dtype], copy=False)
+    return as_ours
+
+
+def check_began_with(run: RunContext) -> None:
+    """Raises: UserError if the run in the folder began with other weights than ``--initial``."""
+    folder = run.folder
+    if run.initial is None or not recorded(folder):
+        return
+    with opened(folder) as ledger:
+        began = ledger.hashes()[:1]
+    if not began:
+        return
+    # A strategy may change version 0.
+    strategy = make_strategy(run.experiment, run.code)
+    state = strategy.init({k: a.copy() for k, a in run.initial.items()})
+    if began != [tensors_sha256(model_of(state))]:
+        raise UserError(
+            f"--initial: the run in {folder} began with other weights. Continue the run without "
+            "--initial, or choose another --out."
+        )
+
+
+def _from_keras(path: Path, experiment: Experiment, code: Path) -> Tensors:
+    if user_code.registered(experiment.task.name, "task") is not None:
+        head, tensors = _transferred(experiment, str(path), code)
+    elif importlib.util.find_spec("tensorflow") is None:
+        raise UserError(
+            f"--initial {path}: reading a Keras model needs TensorFlow: pip install "
+            "'fluffle[cpu]'. Or use --initial with a .npz from `fluffle export`, or with a file "
+            "from a run's weights folder."
+        )
+    else:
+        try:
+            head, tensors = apart(_transferred, experiment, code, str(path))
+        except UserError as error:
+            raise UserError(f"--initial: {error}") from None
+        except ChildProcessError as error:
+            raise UserError(f"--initial {path}: reading it failed: {error}") from None
+    for line in head["said"]:
+        _log.warning("--initial %s: %s", path.name, line)
+    return tensors
+
+
+def _transferred(experiment: Experiment, path: str, code: Path | None = None) -> Answer:
+    """Read a Keras model. Returns the lines to log, and the weights. Raises: UserError."""
+    from fluffle.worker.training.transfer import transfer
+
+    found = transfer(Plan.of(experiment, "delta", code=code), Path(path))
+    return {"said": found.said}, found.tensors

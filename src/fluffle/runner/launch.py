@@ -1,0 +1,81 @@
+"""The launch of a run: all steps from the experiment to the first turn.
+
+If an experiment cannot run, a UserError is raised here, before a folder is created or a client
+trains.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fluffle.base.logs import as_python_warnings
+from fluffle.results.heatmap import describe
+from fluffle.runner.placement import Placement
+from fluffle.schemas import Tensors, transforms
+
+if TYPE_CHECKING:
+    from fluffle.aggregator.run_context import RunContext
+    from fluffle.monitor.display import Display
+    from fluffle.monitor.tracking import Tracker
+    from fluffle.worker.engines.reuse import Trainers
+
+_log = logging.getLogger(__name__)
+
+
+def launch(
+    run: RunContext,
+    display: Display,
+    placement: Placement = Placement(),  # noqa: B008 frozen
+    *,
+    initial: Path | Tensors | None = None,
+    trackers: Sequence[Tracker] = (),
+    shared: Trainers | None = None,
+) -> dict[str, Any]:
+    """Start or resume a run together with its workers, as ``fluffle run`` does. Returns the
+    summary. Raises: UserError.
+
+    initial: the weights of version 0, or the file with them. trackers: the tools that receive the
+    run's metrics. shared: see ``run_here``.
+    """
+    from fluffle.aggregator.strategies.registry import make_strategy
+    from fluffle.results.run_folders import check_folder
+    from fluffle.runner.choose_engine import keeping_state, resolved
+    from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
+    from fluffle.runner.services import run_here
+    from fluffle.worker.checks.dry_run import check
+    from fluffle.worker.engines.runtime import configure, release_memory
+    from fluffle.worker.tasks.registry import given_data, prepare, use
+    from fluffle.worker.training.algorithms.registry import check as check_algorithm
+
+    experiment, folder, code = run.experiment, run.folder, run.code
+    placement.check(experiment, run.clock)
+    make_strategy(experiment, code)  # fail now if it cannot be loaded
+    check_folder(folder)
+    use()
+    experiment = resolved(experiment, folder, code)
+    placement = placement.with_slots(experiment, run.clock)
+    configure(placement.slots, experiment.training.engine)  # before code that may import the engine
+    if shared is not None and experiment.training.engine == "jax":
+        release_memory()  # otherwise a sweep grows with each run
+    transforms.check(experiment.update or (), code)
+    prepare(experiment.task.name, display.fetching, code)
+    # Plans name this folder by its absolute path. With another path, the process would load the
+    # task twice: for the checks, and for the run.
+    code = code.absolute()
+    if "kind" in experiment.partition.model_fields_set:
+        _log.info("Partition: %s", describe(experiment.partition))
+    if check_algorithm(experiment.training, code):
+        experiment = keeping_state(experiment, folder)
+    with as_python_warnings():
+        check(experiment, code)
+    run = replace(run, experiment=experiment, code=code, data=given_data())
+    if initial is not None:
+        if not isinstance(initial, Mapping):
+            initial = initial_weights(initial, experiment, code)
+        run = replace(run, initial=fitted(initial, experiment, code))
+        check_began_with(run)
+    return run_here(run, display, placement, trackers, shared)

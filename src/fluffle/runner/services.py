@@ -1,0 +1,187 @@
+"""``fluffle run``: an aggregator, workers and an evaluator with one broker, until the run ends."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from fluffle.aggregator.ledger.disk import cannot_write, is_of_the_disk
+from fluffle.aggregator.ledger.summary import SUMMARY, kept_summary
+from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.service import AggregatorService
+from fluffle.base.signals import stopping
+from fluffle.config.device_files import check_travels
+from fluffle.helper.service import check_helper_key, own_helper, working
+from fluffle.monitor.display import Display
+from fluffle.monitor.tracking import Tracker, tracked
+from fluffle.plugins.registry import FOLDER, restored
+from fluffle.results.export import save_models
+from fluffle.results.run_folders import NODE, locked, read_summary
+from fluffle.runner.peak_memory import MemoryWatch
+from fluffle.runner.placement import Placement
+from fluffle.runner.workers import Processes, Threads, WorkerGroup
+from fluffle.worker.services.client_state import MEMORY_BYTES, STATES, ClientStates
+from fluffle.worker.services.worker import thread_of
+
+if TYPE_CHECKING:
+    from fluffle.simulation.virtual import VirtualRun
+    from fluffle.worker.engines.reuse import Trainers
+
+_log = logging.getLogger(__name__)
+
+_REFRESH_S = 0.2
+#: How often to check whether the aggregator leads, in seconds. The workers wait for this.
+_LEADS_SOON_S = 0.05
+
+
+def run_here(
+    run: RunContext,
+    display: Display,
+    placement: Placement,
+    trackers: Sequence[Tracker] = (),
+    shared: Trainers | None = None,
+) -> dict[str, Any]:
+    """Start or resume a run together with its workers. Returns the summary. Raises: UserError.
+
+    shared: trainers that a sweep's runs in this process share. These runs save no Keras files.
+    """
+    from fluffle.simulation.recorded import settle
+
+    folder, virtual = run.folder, None
+    with ExitStack() as stack:
+        memory = MemoryWatch()
+        stack.callback(memory.close)
+        if placement.url in ("embedded", "local"):
+            stack.enter_context(locked(folder))  # with other brokers, the leader lock does this
+        if run.clock == "virtual":
+            if shared is not None:
+                stack.callback(shared.end)
+            virtual = _simulated(run, placement.slots, shared)
+            service, group = virtual.service, None
+        else:
+            service, group = _with_workers(run, placement, stack)
+        started = time.perf_counter()
+        try:
+            with tracked(service, trackers):
+                _drive(virtual or service, service, display, group)
+        except OSError as error:  # from files other than the ledger, which reports its own errors
+            if not is_of_the_disk(error):
+                raise
+            raise cannot_write(folder, error) from error
+        wall_s = time.perf_counter() - started
+        summary = read_summary(folder, memory.peak_mb)
+    if summary["status"] == "finished":
+        if virtual is not None:
+            settle(folder)
+        if shared is None and not placement.workers:
+            save_models(folder, run.code)  # TensorFlow is already loaded
+        shutil.rmtree(folder / NODE, ignore_errors=True)  # only needed to resume
+    if virtual is None:
+        return summary
+    if not virtual.busy_s and (kept := kept_summary(folder)):
+        return kept  # the run had already finished
+    summary |= {
+        "virtual_s": summary["wall_s"],
+        "wall_s": round(wall_s, 3),
+        "updates_per_s": round(summary["updates_counted"] / wall_s, 3),
+        "train_fraction": round(virtual.busy_s / (wall_s * placement.slots), 4),
+    }
+    (folder / SUMMARY).write_text(json.dumps(summary, indent=1) + "\n")
+    return summary
+
+
+def _with_workers(
+    run: RunContext, placement: Placement, stack: ExitStack
+) -> tuple[AggregatorService, WorkerGroup]:
+    """Returns the aggregator's service and its workers. ``stack`` closes what they used."""
+    experiment, folder = run.experiment, run.folder
+    if placement.url != "embedded":
+        check_travels(experiment)
+    broker, amqp = placement.connect(experiment, folder / NODE, stack)
+    port = broker.aggregator(folder)
+    stack.callback(port.close)
+    helper = None
+    if amqp == placement.url:
+        from fluffle.broker.admin.consumer_timeout import warn_if_too_short
+
+        warn_if_too_short(experiment, port)
+        check_helper_key(experiment)
+    elif helper := own_helper(experiment, broker, folder):
+        stack.enter_context(working(helper))
+    service = AggregatorService(run, port, helper_key=helper.public_key if helper else None)
+    evaluates = experiment.evaluation.every_updates > 0 or not experiment.task.clients
+    if placement.workers:
+        return service, Processes(replace(placement, url=amqp), evaluates, run)
+    if amqp:  # messages do not name the folder of the experiment's files
+        stack.enter_context(restored(FOLDER))
+        os.environ[FOLDER] = str(run.code.resolve())
+    # An update in a real queue must not outlive its client's state, so the state is on disk.
+    states = ClientStates(folder / STATES, memory_bytes=0 if amqp else MEMORY_BYTES)
+    return service, Threads(broker, placement.slots, evaluates, states)
+
+
+def _simulated(run: RunContext, slots: int, shared: Trainers | None) -> VirtualRun:
+    """Returns the run under the virtual clock. A stopped run starts again from the beginning, and
+    reuses its recorded trainings.
+    """
+    from fluffle.simulation.recorded import start_over
+    from fluffle.simulation.virtual import VirtualRun, takes_time
+    from fluffle.worker.engines.registry import make_trainer
+    from fluffle.worker.engines.runtime import configure
+
+    run = start_over(run)
+    if not takes_time(run.experiment):
+        _log.warning(
+            "Nothing takes time in this experiment, so all virtual times will be 0. Describe "
+            "devices, for example with --set devices.preset=phones, or use --clock real."
+        )
+    configure(slots, run.experiment.training.engine)
+    return VirtualRun(
+        run,
+        slots=slots,
+        # Store the clients' own models, so that they can be exported.
+        states=ClientStates(run.folder / STATES) if run.experiment.keeps_models else None,
+        trainers=shared.of if shared else make_trainer,
+    )
+
+
+def _drive(
+    job: VirtualRun | AggregatorService,
+    service: AggregatorService,
+    display: Display,
+    group: WorkerGroup | None,
+) -> None:
+    """Run the job in its own thread, while this thread updates the display and handles Ctrl-C.
+
+    The workers start only when the service leads the run. If they started earlier, they could work
+    for another aggregator.
+    """
+    failure: list[BaseException] = []
+    thread = thread_of("aggregator", job.run, failure.append)
+    try:
+        with stopping(job.stop):
+            thread.start()
+            while group is not None and service.coordinator is None and thread.is_alive():
+                display.show(service)
+                thread.join(_LEADS_SOON_S)
+            if group is not None and service.coordinator is not None:
+                group.start(service.coordinator.run.run_id)
+            while thread.is_alive():
+                display.show(service)
+                thread.join(_REFRESH_S)
+                if group is not None:
+                    group.check()
+    finally:
+        job.stop()
+        thread.join()
+        if group is not None:
+            group.stop()
+    if failure:
+        raise failure[0]

@@ -1,0 +1,116 @@
+"""The workers and the evaluator of a run: threads of this process, or processes of their own."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+from fluffle.aggregator.run_context import RunContext
+from fluffle.base.signals import Process, end, start
+from fluffle.broker import Broker, Closed
+from fluffle.plugins.registry import FOLDER
+from fluffle.runner.placement import Placement
+from fluffle.schemas import UserError
+from fluffle.worker.engines.runtime import ENGINE, configure
+from fluffle.worker.services.client_state import STATES, ClientStates
+from fluffle.worker.services.evaluator import EvaluatorService
+from fluffle.worker.services.shutdown import Shutdown
+from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.worker import WorkerService, thread_of
+
+#: How long processes may take to stop before they are killed, in seconds.
+LEAVE_S = 20.0
+
+
+class Threads:
+    """Runs one worker with ``slots`` slots and one evaluator as threads of this process."""
+
+    def __init__(self, broker: Broker, slots: int, evaluates: bool, states: ClientStates) -> None:
+        self._broker = broker
+        self._slots = slots
+        self._evaluates = evaluates
+        self._states = states
+        self._members: list[tuple[threading.Thread, WorkerService | EvaluatorService]] = []
+        self._errors: list[BaseException] = []
+
+    def start(self, run_id: str) -> None:
+        """Start the worker, and the evaluator for this run."""
+        configure(self._slots)
+        port = self._broker.worker("worker-0", self._slots)
+        shared = SlotContext(
+            worker_id="worker-0",
+            port=port,
+            shutdown=Shutdown(port),
+            states=self._states,
+            simulate_devices=True,
+        )
+        self._add(WorkerService(shared, self._slots))
+        if self._evaluates:
+            port = self._broker.worker("evaluator", 0)
+            self._add(EvaluatorService(port, "evaluator", run_id=run_id, states=self._states))
+
+    def check(self) -> None:
+        """Raises: UserError, or the error that ended a thread."""
+        for error in self._errors:
+            if not isinstance(error, Closed):
+                raise error
+
+    def stop(self) -> None:
+        """Finish the trainings in progress."""
+        for _, service in self._members:
+            service.stop()
+        for thread, _ in self._members:
+            thread.join()
+        self._states.close()
+
+    def _add(self, service: WorkerService | EvaluatorService) -> None:
+        thread = thread_of(type(service).__name__, service.run, self._errors.append)
+        self._members.append((thread, service))
+        thread.start()
+
+
+class Processes:
+    """Runs worker processes and an evaluator process, with their logs in the run folder."""
+
+    def __init__(self, placement: Placement, evaluates: bool, run: RunContext) -> None:
+        self._url = placement.url
+        self._code = str(run.code.resolve())
+        self._engine = run.experiment.training.engine or "tensorflow"
+        states = str((run.folder / STATES).resolve())
+        kept = ["--slots", str(placement.slots), "--simulate-devices"]
+        names = [f"worker-{i}" for i in range(placement.workers)]
+        self._commands = {name: ["worker", "--name", name, *kept] for name in names}
+        if evaluates:
+            self._commands["evaluator"] = ["evaluator", "--name", "evaluator"]
+        for command in self._commands.values():
+            command += ["--federation", placement.federation, "--state", states]
+        self._logs = run.folder / "logs"
+        self._processes: dict[str, Process] = {}
+
+    def start(self, run_id: str) -> None:
+        """Start the processes. The evaluator ignores other runs' models on the broker."""
+        if "evaluator" in self._commands:
+            self._commands["evaluator"] += ["--run", run_id]
+        self._logs.mkdir(parents=True, exist_ok=True)
+        # Other users can read command lines, and the URL may contain a password.
+        environment = {FOLDER: self._code, "FLUFFLE_BROKER": self._url, ENGINE: self._engine}
+        for name, command in self._commands.items():
+            words = [*command, "--parent", str(os.getpid())]
+            self._processes[name] = start("fluffle", words, self._logs / f"{name}.log", environment)
+
+    def check(self) -> None:
+        """Raises: UserError if a process has failed."""
+        for name, process in self._processes.items():
+            if process.poll() not in (None, 0):
+                raise UserError(
+                    f"{name} has ended with code {process.returncode}. Read "
+                    f"{self._logs / name}.log. The same command resumes the run."
+                )
+
+    def stop(self) -> None:
+        """Finish the trainings in progress; kill processes that take too long."""
+        end(self._processes.values(), LEAVE_S)
+
+
+#: The workers and the evaluator that a command has started for a run.
+WorkerGroup = Threads | Processes

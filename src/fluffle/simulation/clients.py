@@ -1,0 +1,344 @@
+"""Simulates clients under the virtual clock. Events drive the clients' turns, and a pool of threads
+does the training.
+
+Each turn (``fluffle.worker.services.turn``) has its own time, which can be later than the virtual
+clock. A wait in the turn increases only the turn's time. An event is scheduled when the turn needs
+a message, or the result of a training::
+
+    assigned ─(rest, availability)─> event: the turn fetches the newest model, its base
+       begin ─(download)─(training)─> event: the loop waits for the real result here
+     trained ─(upload)─> event: sent to the aggregator
+    a newer version makes the base too old ─> the training stops, and the turn continues now
+    lost turns end in an event "lost", without real training, because no result is needed
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any
+
+from fluffle.base.errors import contained
+from fluffle.schemas import (
+    Assignment,
+    ClientFailed,
+    ClientUpdate,
+    GlobalModel,
+    Message,
+    Plan,
+    UserError,
+)
+from fluffle.schemas.codec import encoded_size
+from fluffle.simulation.events import EventLog, Events
+from fluffle.simulation.trainings import WORKER, Begun, Trainings, Waited
+from fluffle.worker.devices import DeviceOutcome
+from fluffle.worker.engines.registry import PerPlan
+from fluffle.worker.services.answers import (
+    failed_update,
+    initial_update,
+    payload_bytes,
+    save_state,
+    upload_bytes,
+)
+from fluffle.worker.services.simulated import SimulatedDevices, end_of
+from fluffle.worker.services.turn import (
+    Actions,
+    Available,
+    Begin,
+    Fetch,
+    Initialise,
+    Pause,
+    Report,
+    Submit,
+    TooOld,
+    Train,
+    Wait,
+    is_newer,
+    is_too_old,
+    turn_of,
+)
+from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.task import StreamedTask
+
+if TYPE_CHECKING:
+    from fluffle.worker.tasks.task import Task
+    from fluffle.worker.training.interface import LocalTrainer
+
+
+@dataclass(slots=True)
+class InFlight:
+    """A client that has a turn, and the virtual time that this turn has reached."""
+
+    assignment: Assignment
+    actions: Actions
+    #: The time that the turn has reached, which may be later than the virtual clock.
+    at: float
+    #: Whether any virtual time has passed in the turn since its last event.
+    waited: bool = False
+    #: The time when the client's device started the turn, and the turn's outcome. None before the
+    #: start.
+    begun: Begun | None = None
+    answered: bool = False
+
+    def wait(self, seconds: float) -> None:
+        """Make the turn longer by this virtual time."""
+        self.at += seconds
+        self.waited = True
+
+
+@dataclass(frozen=True, slots=True)
+class Stoppable:
+    """A training that runs now, although its result is due at a later virtual time."""
+
+    turn: InFlight
+    base: GlobalModel
+    #: The number of the event at which the training's result is due.
+    event: int
+    training: Waited
+
+
+class Clients:
+    """Simulates all clients of a run under the virtual clock."""
+
+    def __init__(
+        self,
+        events: Events,
+        trainings: Trainings,
+        log: EventLog,
+        *,
+        patience_s: float,
+        submit: Callable[[Message], None],
+        lost: Callable[[str, int, int], None],
+        meanwhile: Callable[[], None],
+    ) -> None:
+        """patience_s: an assignment expires after this time in its queue.
+        lost: a function that is called for each turn without an update, with the reason, and with
+            the numbers of bytes that the client sent and received.
+        meanwhile: a function that is called before the run waits for a training.
+        """
+        self._events = events
+        self._pool = trainings.pool
+        self._log = log
+        self._states = trainings.states
+        self._patience_s = patience_s
+        self._submit = submit
+        self._tell_lost = lost
+        self._meanwhile = meanwhile
+        self._on_device = SimulatedDevices().train
+        self.trainings = trainings
+        self._counts = PerPlan(_counting)
+        #: The time when each client's device is free again. A device does one turn at a time.
+        self._free_at: dict[str, float] = {}
+        #: The trainings in progress that a newer version may stop. The key is the client.
+        self._training: dict[str, Stoppable] = {}
+        #: The newest model; None before version 0.
+        self.model: GlobalModel | None = None
+        #: The last model with which a device began a turn, and the numbers of bytes that a client
+        #: downloads and uploads for this model.
+        self._sized: tuple[GlobalModel, tuple[int, int]] | None = None
+
+    def free_at(self, client: str) -> float:
+        """Returns the virtual time when the client has finished all its turns."""
+        return self._free_at.get(client, 0.0)
+
+    def busy(self, now: float) -> list[str]:
+        """Returns the clients that finish a turn after this time."""
+        return [client for client, free_at in self._free_at.items() if free_at > now]
+
+    def give(self, model: GlobalModel) -> None:
+        """Keep the newer model, and stop trainings whose base version is now too old."""
+        self.model = model
+        for client in [c for c in self._training if self.will_stop(c, model.version)]:
+            at_work = self._training.pop(client)
+            turn = at_work.turn
+            self._events.cancel(at_work.event)
+            at_work.training.abandon()
+            turn.at = self._free_at[client] = self._events.now
+            if turn.begun is not None:
+                self._tell_lost("stopped", 0, turn.begun.download)
+                turn.begun = None
+            version, number = at_work.base.version, turn.assignment.turn
+            self._log.note("stopped", client=client, turn=number, version=version)
+            self._go_on(turn, TooOld())
+
+    def will_stop(self, client: str, version: int) -> bool:
+        """Returns True if the client must stop its training: this new version makes the training's
+        base version too old.
+        """
+        at_work = self._training.get(client)
+        return at_work is not None and is_too_old(
+            at_work.base, at_work.turn.assignment.run.run_id, version
+        )
+
+    def take(self, assignment: Message) -> None:
+        """Begin the turn that this message issues, at the present virtual time."""
+        assert isinstance(assignment, Assignment)
+        actions = turn_of(assignment, self._on_device)
+        self._go_on(InFlight(assignment, actions, self._events.now), None)
+
+    def _go_on(self, turn: InFlight, reply: Any) -> None:
+        """Carry out a turn's actions until the next event or the end of the turn."""
+        while True:
+            try:
+                action = turn.actions.send(reply)
+            except StopIteration:
+                self._end(turn)
+                return
+            reply = None
+            # ``match`` with classes is slower than these comparisons.
+            if isinstance(action, Fetch):  # a model always arrives before its turns
+                if self.model is not None and is_newer(self.model, action.seen):
+                    reply = self.model
+            elif isinstance(action, Wait):
+                turn.wait(action.seconds)
+            elif isinstance(action, Pause):
+                pass  # ``_begin`` has already reserved this time
+            elif isinstance(action, Available):
+                start = action.next_start(max(turn.at, self.free_at(turn.assignment.client)))
+                if start < turn.at + self._patience_s:
+                    self._later(turn, start, lambda: True)
+                    return
+                reply = False  # the turn expires in the queue
+            elif isinstance(action, Begin):
+                self._begin(turn, action.model, action.outcome)
+            elif isinstance(action, Train):
+                examples = self._counts.of(action.model.plan)(turn.assignment.client)
+                seconds = action.takes_s(examples)
+                turn.wait(seconds)
+                if action.needed:
+                    self._train(turn, action, seconds, examples)
+                    return
+            elif isinstance(action, Initialise):
+                self._initialise(turn, action)
+                return
+            elif turn.waited and not self._events.is_next(turn.at):
+                self._later(turn, turn.at, partial(self._answer, turn, action))
+                return
+            else:  # the answer is due now and no other event is, so it needs no event
+                self._answer(turn, action)
+
+    def _later(self, turn: InFlight, at: float, reply: Callable[[], Any]) -> int:
+        """Schedule the turn's next action, which gets this reply. Returns the event's number."""
+        turn.at, turn.waited = at, False
+        return self._events.at(at, lambda: self._go_on(turn, reply()))
+
+    # ---- actions
+
+    def _begin(self, turn: InFlight, model: GlobalModel, outcome: DeviceOutcome) -> None:
+        client, number = turn.assignment.client, turn.assignment.turn
+        download, upload = self._bytes_of(model)
+        turn.begun = Begun(turn.at, outcome, download, upload)
+        self._free_at[client] = end_of(
+            outcome,
+            download=download,
+            upload=upload,
+            examples=self._counts.of(model.plan)(client),
+            at=turn.at,
+        )
+        self._log.note("start", client=client, turn=number, version=model.version)
+
+    def _bytes_of(self, model: GlobalModel) -> tuple[int, int]:
+        """Returns how many bytes a client downloads and uploads in a turn with this model."""
+        if self._sized is None or self._sized[0] is not model:
+            sizes = payload_bytes(model.tensors), upload_bytes(model.plan, model.tensors)
+            self._sized = model, sizes
+        return self._sized[1]
+
+    def _initialise(self, turn: InFlight, step: Initialise) -> None:
+        def work(trainers: PerPlan[LocalTrainer]) -> ClientUpdate:
+            return initial_update(step.assignment, WORKER, trainers.of(step.plan).initial())
+
+        job = self._pool.submit(turn.at, work)
+
+        def built() -> ClientUpdate | BaseException:
+            try:
+                return self._pool.wait(job)
+            except BaseException as error:
+                return contained(error)
+
+        self._later(turn, turn.at, built)
+
+    def _train(self, turn: InFlight, step: Train, seconds: float, examples: int) -> None:
+        """Submit the training, possibly long before its virtual time. The client's saved state is
+        already available at this moment, because the client saved it before the aggregator issued
+        the turn.
+        """
+        trained_at = turn.at
+        training = self.trainings.submit(step, trained_at, seconds, turn.begun, examples)
+
+        def trained() -> ClientUpdate | BaseException:
+            self._training.pop(step.assignment.client, None)
+            if not training.is_done():
+                self._meanwhile()
+            try:
+                update, kept = training.wait()
+                save_state(self._states, step, kept)
+            except BaseException as error:  # an error in a task ends one turn, not the run
+                return contained(error)
+            return update
+
+        event = self._later(turn, trained_at, trained)
+        if step.model.plan.stops_beyond is not None:
+            client = step.assignment.client
+            self._training[client] = Stoppable(turn, step.model, event, training)
+
+    def _answer(self, turn: InFlight, step: Submit | Report) -> None:
+        answer: ClientUpdate | ClientFailed
+        match step:
+            case Submit(update):
+                answer = update
+            case Report(error, base_version):
+                answer = failed_update(turn.assignment, WORKER, base_version, error)
+                if turn.begun is not None:
+                    self._tell_lost("failed", encoded_size(answer), turn.begun.download)
+        turn.answered = True
+        if turn.begun is not None:
+            self._log.note(
+                "arrived",
+                client=answer.client,
+                turn=answer.turn,
+                version=answer.base_version,
+                took=round(self._events.now - turn.begun.at, 6),
+            )
+        self._submit(answer)
+
+    def _end(self, turn: InFlight) -> None:
+        if turn.begun is not None and not turn.answered:
+            self._events.at(turn.at, partial(self._lost, turn, turn.begun))
+
+    def _lost(self, turn: InFlight, begun: Begun) -> None:
+        client, number = turn.assignment.client, turn.assignment.turn
+        where = begun.outcome.lost_at
+        self._log.note("lost", client=client, turn=number, where=where)
+        sent = begun.upload if where == "upload" else 0
+        self._tell_lost(f"lost_{where}", sent, begun.download)
+
+
+def _counting(plan: Plan) -> Callable[[str], int]:
+    """Returns a function that returns a client's number of examples. Raises: UserError if the task
+    does not know this number.
+    """
+    task = load_task(plan)
+
+    @lru_cache(maxsize=100_000)
+    def count(client: str) -> int:
+        return trying(task, lambda: _count(task, client))
+
+    count("0")
+    return count
+
+
+def _count(task: Task, client: str) -> int:
+    """Returns a client's number of examples. Raises: UserError if the task does not return this
+    number.
+    """
+    if not isinstance(task, StreamedTask):
+        return len(task.client_indices(client))
+    if (count := task.examples(client)) is None:
+        raise UserError(
+            "under the virtual clock, the duration of a training depends on the client's number "
+            f"of examples, but {type(task).__name__} does not provide this number: add a method "
+            "examples(client), or use the real clock"
+        )
+    return count

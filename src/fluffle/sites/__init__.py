@@ -1,0 +1,1 @@
+"""Sets up a site: its folder, keys and service. ``worker/site`` runs the site."""

@@ -1,0 +1,232 @@
+"""The folder of a site: its settings, secrets, policy and log.
+
+    site.toml          name, broker, federation, task and data
+    policy.toml        what runs may require (``fluffle.worker.site.policy``)
+    password           the password of the site's user on the broker
+    proxy-password     the password for the HTTP proxy, if it needs one
+    key.pem, cert.pem  the site's key and certificate, if it has them (``fluffle.sites.keys``)
+    ca.pem             the trusted certificate authority, if the invitation contained one
+    signing.key        signs updates in secure aggregation; created by ``fluffle site check``
+    audit.jsonl        what the site received and sent (``fluffle.worker.site.audit``)
+    clients/           the state that the site keeps between trainings, such as personal layers
+
+An invitation is one JSON file from the coordinator. An invitation with a password must be sent over
+a secure channel. If the invitation has no password, the site creates its own key.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import hashlib
+import json
+import os
+import re
+import tomllib
+from dataclasses import asdict, dataclass, fields, replace
+from importlib.resources import files
+from pathlib import Path
+
+from fluffle.base.key_file import private_key
+from fluffle.base.outputs import trying_to
+from fluffle.schemas import UserError
+from fluffle.schemas.masking import require_cryptography
+
+SITE, POLICY, PASSWORD, CA, AUDIT = "site.toml", "policy.toml", "password", "ca.pem", "audit.jsonl"
+PROXY_PASSWORD = "proxy-password"
+SIGNING_KEY = "signing.key"
+#: The site's key, a new key that has no certificate yet, and the certificate.
+KEY, NEW_KEY, CERTIFICATE = "key.pem", "key.pem.new", "cert.pem"
+#: The type of every invitation file.
+KIND = "fluffle-invitation"
+
+
+@dataclass
+class Invitation:
+    """The file that a coordinator sends to a new site, with what the site needs to connect."""
+
+    name: str
+    broker: str
+    federation: str
+    password: str
+    ca: str = ""
+    policy: str = ""
+    #: Whether the site creates a key and gets a certificate instead of a password.
+    certificate: bool = False
+
+    def write(self, path: Path) -> None:
+        """Write the file so that only you can read it. Raises: UserError."""
+        text = json.dumps({"kind": KIND, **asdict(self)}, indent=1) + "\n"
+        write_file(path, text, private=True)
+
+    @classmethod
+    def read(cls, path: Path) -> Invitation:
+        """Reads an invitation from a file. Raises: UserError."""
+        try:
+            with trying_to(f"read {path}"):
+                found = json.loads(path.read_text(encoding="utf-8"))
+            if found.pop("kind") != KIND:
+                raise ValueError
+            made = cls(**found)
+        except (ValueError, KeyError, TypeError, AttributeError):
+            raise UserError(
+                f"{path} is not an invitation. `fluffle site invite` creates an invitation."
+            ) from None
+        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", str(made.name)):
+            raise UserError(
+                f"{path} is not a valid invitation: {str(made.name)[:64]!r} is not a valid name"
+            )
+        return made
+
+
+@dataclass
+class SiteFolder:
+    """A site's settings and the paths of its files."""
+
+    folder: Path
+    name: str
+    broker: str
+    federation: str = "fluffle"
+    task: str = ""
+    data: str = ""
+    #: ``http://user@host:3128`` if the site needs a proxy.
+    proxy: str = ""
+
+    @classmethod
+    def make(cls, folder: Path, invitation: Invitation, data: str = "") -> SiteFolder:
+        """Create the folder, or use an empty one. data: where the data are. Raises: UserError."""
+        if folder.exists() and any(folder.iterdir()):
+            raise UserError(f"{folder} is not empty. Choose a new folder for the site.")
+        site = cls(folder, invitation.name, invitation.broker, invitation.federation)
+        with trying_to(f"create {folder}"):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        settings = {"name": site.name, "broker": site.broker, "federation": site.federation}
+        quoted = {key: json.dumps(text) for key, text in {**settings, "data": data}.items()}
+        write_file(folder / SITE, filled(SITE, **quoted))
+        write_file(folder / POLICY, invitation.policy or filled("policy.toml"))
+        if invitation.password:
+            write_file(folder / PASSWORD, f"{invitation.password}\n", private=True)
+        if invitation.ca:
+            write_file(folder / CA, invitation.ca)
+        return site
+
+    @classmethod
+    def read(cls, folder: Path) -> SiteFolder:
+        """Returns the site in a folder. Raises: UserError."""
+        path = folder / SITE
+        try:
+            found = tomllib.loads(path.read_text(encoding="utf-8"))
+        except OSError as error:
+            raise UserError(
+                f"Cannot read {path}: {error.strerror}. `fluffle site init` creates a site's "
+                "folder."
+            ) from None
+        except ValueError as error:
+            raise UserError(f"{path}: {error}") from None
+        known = [field.name for field in fields(cls) if field.name != "folder"]
+        if unknown := [key for key in found if key not in known]:
+            raise UserError(f"{path}: unknown key {unknown[0]}. Allowed: {', '.join(known)}")
+        if missing := [key for key in ("name", "broker") if not found.get(key)]:
+            raise UserError(f"{path} has no {missing[0]}. The invitation contains this value.")
+        if not all(isinstance(text, str) for text in found.values()):
+            raise UserError(f"{path}: put every value in quotes")
+        return cls(folder, **found)
+
+    def placed(self) -> SiteFolder:
+        """Returns the site with full paths of its task file and its data. Raises: UserError."""
+        file, _, name = self.task.rpartition(":")
+        task = f"{_place(self.folder, 'task', file)}:{name}" if file else self.task
+        data = str(_place(self.folder, "data", self.data)) if self.data else ""
+        return replace(self, task=task, data=data)
+
+    @property
+    def url(self) -> str:
+        """The broker's URL, with the names of the files that contain secrets. Raises: UserError."""
+        from fluffle.broker.rabbitmq.address import completed
+
+        def there(name: str) -> Path | None:
+            return self.folder / name if (self.folder / name).exists() else None
+
+        cert = there(CERTIFICATE)
+        if cert is None and there(PASSWORD) is None and there(NEW_KEY) is not None:
+            raise UserError(
+                f"{self.name} has no certificate yet. Send {self.name}.request.pem to the "
+                "coordinator. When the certificate arrives, run: fluffle site accept "
+                f"{self.folder} CERTIFICATE"
+            )
+        return completed(
+            self.broker,
+            there(CA),
+            cert,
+            there(KEY) if cert else None,
+            there(PASSWORD),
+            self.proxy or None,
+            there(PROXY_PASSWORD) if self.proxy else None,
+        )
+
+    @property
+    def files(self) -> list[str]:
+        """The names of the files with which a service connects and checks runs."""
+        own = [PASSWORD] if (self.folder / PASSWORD).exists() else [KEY, CERTIFICATE]
+        return [SITE, POLICY, *own, *([CA] if (self.folder / CA).exists() else [])]
+
+    def signing_key(self, create: bool = False) -> bytes | None:
+        """Returns the key for signing updates; None if there is none. Raises: UserError.
+
+        create: create a missing key, if the library that signs updates is installed.
+        """
+        path = self.folder / SIGNING_KEY
+        if create:
+            try:
+                require_cryptography()
+            except UserError:
+                return None
+        with trying_to(f"{'store a key in' if create else 'read'} {path}"):
+            return private_key(path) if create or path.exists() else None
+
+    def task_sha256(self) -> str:
+        """Returns the hash of the task's file. Raises: UserError."""
+        file = Path(self.task.rpartition(":")[0])
+        if not self.task:
+            raise UserError(
+                f"{self.folder / SITE} does not name a task. Add the line task = "
+                '"PATH/FILE.py:Class".'
+            )
+        with trying_to(f"read the task {file}"):
+            return hashlib.sha256(file.read_bytes()).hexdigest()
+
+
+def _place(folder: Path, key: str, text: str) -> Path:
+    """Returns the full path for a path in ``site.toml``. Relative paths begin in its folder.
+
+    In earlier releases, they began in the current folder. A path that exists only there still
+    works. Raises: UserError if the path exists in both folders, with different contents.
+    """
+    here, earlier = folder / text, Path(text)
+    if not earlier.exists():
+        return here
+    if here.exists() and here.samefile(folder):  # the site's own folder has its keys, not its data
+        return earlier
+    if here.exists() and not here.samefile(earlier):
+        if here.is_file() and earlier.is_file() and filecmp.cmp(here, earlier, shallow=False):
+            return here
+        raise UserError(
+            f"{folder / SITE}: {key} = {text!r} exists in two places, {here.resolve()} and "
+            f"{earlier.resolve()}. Write the whole path."
+        )
+    return earlier
+
+
+def filled(template: str, **values: str) -> str:
+    """Returns a file of ``fluffle/sites/templates``, with a value for each ``<name>`` in it."""
+    text = (files("fluffle.sites") / "templates" / template).read_text(encoding="utf-8")
+    return re.sub("<([a-z]+)>", lambda found: values[found[1]], text)
+
+
+def write_file(path: Path, text: str, private: bool = False) -> None:
+    """Write a file. If the file is ``private``, only you can read it. Raises: UserError."""
+    with trying_to(f"write {path}"):
+        mode = 0o600 if private else 0o644
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "w") as file:
+            if private:  # the old file may have been readable by others
+                os.fchmod(file.fileno(), mode)
+            file.write(text)

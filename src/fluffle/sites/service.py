@@ -1,0 +1,70 @@
+"""Files that keep a site running, also after a restart of its machine.
+
+Each kind of service runs ``fluffle site join --stay`` on the site's folder. The service can read
+the data, but not change them. It logs to the usual place for its kind of service. The templates are
+in ``fluffle/sites/templates``.
+"""
+
+from __future__ import annotations
+
+import getpass
+import os
+import sys
+from collections.abc import Callable, Mapping
+
+from fluffle.base.errors import UserError, printable
+from fluffle.sites.folder import SiteFolder, filled, write_file
+
+#: The path of the data in containers.
+_DATA = "/data"
+
+
+def data_in(kind: str) -> str:
+    """Returns the path of the site's data in the service's container; "" without a container.
+
+    Raises: UserError for an unknown kind.
+    """
+    if kind not in WRITERS:
+        raise UserError(f"--service {printable(kind, 80)}: choose {', '.join(WRITERS)}")
+    return "" if kind == "systemd" else _DATA
+
+
+def _systemd(site: SiteFolder) -> str:
+    folder = str(site.folder.resolve())
+    unit = f"fluffle-{site.name}.service"
+    file = site.folder / unit
+    values = {"folder": folder.replace("%", "%%"), "quoted": _quoted(folder), "unit": unit}
+    values |= {"name": site.name, "file": str(file.resolve()), "user": getpass.getuser()}
+    write_file(file, filled("site.service", python=_quoted(sys.executable), **values))
+    return f"Then, to keep the site running, do what the first lines of {file} say."
+
+
+def _compose(site: SiteFolder) -> str:
+    file = site.folder / "compose.yaml"
+    values = {"uid": str(os.getuid()), "gid": str(os.getgid()), "data": _DATA}
+    write_file(file, filled(file.name, name=site.name, lower=site.name.lower(), **values))
+    write_file(site.folder / ".env", "# The folder or file with the site's data.\nDATA=\n")
+    return f"To keep the site running, do what the first lines of {file} say."
+
+
+def _kubernetes(site: SiteFolder) -> str:
+    name = "fluffle-" + site.name.lower().replace("_", "-").strip("-")
+    files = "\n      - ".join(site.files)
+    file = site.folder / "kustomization.yaml"
+    write_file(file, filled(file.name, name=site.name, object=name, files=files))
+    write_file(site.folder / "service.yaml", filled("service.yaml", object=name, data=_DATA))
+    return f"To keep the site running, do what the first lines of {file} say."
+
+
+def _quoted(text: str) -> str:
+    """Returns the text as one word of a unit file."""
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{escaped}"'
+
+
+#: The functions that write the files for each kind of service. They return the user's next step.
+WRITERS: Mapping[str, Callable[[SiteFolder], str]] = {
+    "compose": _compose,
+    "systemd": _systemd,
+    "kubernetes": _kubernetes,
+}

@@ -1,0 +1,85 @@
+"""Tries a site: trains once with a broker inside this process, so nothing leaves the machine."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from fluffle.aggregator.strategies.base import asks_of
+from fluffle.aggregator.strategies.registry import make_strategy
+from fluffle.broker import Envelope
+from fluffle.broker.embedded import EmbeddedBroker
+from fluffle.config.experiment_file import load_experiment
+from fluffle.schemas import ClientUpdate, Experiment, GlobalModel, Plan, RunStamp, UserError
+from fluffle.sites.folder import SiteFolder
+from fluffle.worker.engines.registry import make_tried_trainer
+from fluffle.worker.site.audit import AuditLog
+from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.site.service import ResidentService
+
+
+def dry_run(site: SiteFolder, policy: SitePolicy, file: Path | None) -> list[str]:
+    """Train once on the site's data, and return what the site would send. Nothing is sent.
+
+    file: the coordinator's experiment. Raises: UserError if the site would send nothing.
+    """
+    experiment = _experiment(site, policy, file)
+    strategy = make_strategy(experiment)
+    plan = Plan.of(experiment, strategy.sends, asks_of(strategy))
+    broker = EmbeddedBroker()
+    leader, inner = broker.aggregator(), broker.worker(site.name, 0)
+    leader.lead(1.0)
+    leader.consume(10)
+    run = RunStamp(run_id="check", run_started=1, epoch=1)
+    weights = make_tried_trainer(plan).initial()
+    model = GlobalModel(run=run, version=0, plan=plan, tensors=weights)
+    leader.publish_model(Envelope.of(model))
+    with TemporaryDirectory() as folder:
+        audit = AuditLog(Path(folder) / "audit.jsonl")
+        with closing(audit):
+            gate = Gate(inner, policy, audit, signing_key=site.signing_key())
+            if objection := gate.objection_to(model):
+                raise UserError(f"this site would send nothing: {objection}")
+            service = ResidentService(gate, site.name, stay=True, on_turn=lambda _: service.stop())
+            service.run()
+            withheld = [e for e in audit.entries() if e["what"] == "withheld"]
+    if withheld:
+        raise UserError(f"this site would send nothing: {withheld[0]['why']}")
+    delivery = leader.receive(1.0)
+    while delivery is not None and delivery.is_event:
+        delivery = leader.receive(1.0)
+    message = delivery.envelope.message() if delivery else None
+    if not isinstance(message, ClientUpdate) or delivery is None:
+        raise UserError("The training failed. The messages above give the reason.")
+    return [
+        f"the site would send {delivery.envelope.size} bytes for one version, with these tensors:",
+        *(f"  {name}  {a.dtype} {list(a.shape)}" for name, a in message.tensors.items()),
+        f"and these numbers: examples {message.examples}, "
+        + ", ".join(f"{name} {value:.4g}" for name, value in message.metrics.items()),
+    ]
+
+
+def _experiment(site: SiteFolder, policy: SitePolicy, file: Path | None) -> Experiment:
+    """Returns the coordinator's experiment, or a minimal one that the policy allows."""
+    if file is not None:
+        return load_experiment(file, [], {})
+    steps: list[dict[str, Any]] = []
+    residents = [site.name, *(["another-1", "another-2"] if policy.helper else [])]
+    if policy.steps.clip_norm is not None:
+        steps.append({"kind": "clip", "norm": policy.steps.clip_norm})
+    if policy.steps.noise_std is not None:
+        steps.append({"kind": "noise", "std": policy.steps.noise_std})
+    key = policy.helper and policy.helper.key
+    masked = {"secure_aggregation": {"helper_key": key}, "admission": {"norm_factor": 0}}
+    return Experiment.model_validate(
+        {
+            "task": {"name": "site.py:Site", "clients": 0},
+            "participation": {"residents": residents, "identity": "none"},
+            "evaluation": {"every_updates": 0},
+            **({"update": steps} if steps else {}),
+            **(masked if policy.helper else {}),
+        }
+    )

@@ -1,0 +1,380 @@
+"""A sweep's plan: its settings and seeds, and the folder of each run.
+
+``sweep.json`` in the sweep's folder stores the plan for all processes that work on the sweep and
+for later readers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from fluffle.aggregator.ledger.disk import make_folder
+from fluffle.aggregator.ledger.same_run import difference_of
+from fluffle.aggregator.strategies.custom import check_code
+from fluffle.base.durable import replace_file
+from fluffle.config.experiment_file import full_name
+from fluffle.config.sources import Resolved, Source, _plain, document_of, resolve
+from fluffle.results.report.names import PLAN
+from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.data import VALIDATION
+from fluffle.sweeps.halving import Halving, Ladder, by_setting
+from fluffle.sweeps.standings import has_failed
+
+#: The longest folder name, in characters, before a hash replaces the rest.
+_LONGEST = 120
+#: The largest number of runs in a sweep.
+MOST = 100_000
+#: The longest name of settings, in characters, so that legends and tables have room for it.
+_LONGEST_NAME = 60
+
+Settings = dict[str, Any]
+#: The settings to compare. Either lists of values by key (all combinations are compared), or a list
+#: of settings, or settings by name.
+Grid = Mapping[str, Sequence[Any]] | Sequence[Mapping[str, Any]] | Mapping[str, Mapping[str, Any]]
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One run of a sweep: its settings, seed and folder."""
+
+    #: The run's folder, relative to the sweep's folder.
+    folder: str
+    #: The run's settings by TABLE.KEY, without the seed.
+    settings: Settings
+    seed: int
+    resolved: Resolved
+    #: The name of the settings in legends and tables; empty if the user gave none.
+    name: str = ""
+
+    @property
+    def label(self) -> str:
+        """The name that the user gave the settings, or the settings as short text."""
+        return self.name or label_of(self.settings)
+
+    def limited(self, halving: Halving, limit: float) -> Cell:
+        """Returns a copy of this run that ends at ``limit``, a rung of the halving."""
+        experiment = halving.limited(self.resolved.experiment, limit)
+        return replace(self, resolved=replace(self.resolved, experiment=experiment))
+
+
+@dataclass(frozen=True)
+class SweepPlan:
+    """The runs of a sweep, ordered by seed: after the first seed, every setting has a result."""
+
+    cells: tuple[Cell, ...]
+    clock: str
+    keys: tuple[str, ...]
+    #: How to choose the runs that continue to the end. None: all runs continue.
+    halving: Halving | None = None
+    #: Makes a run from settings, a seed and a name. None if the plan was read from a folder.
+    make: Callable[[Settings, int, str], Cell] | None = None
+
+    @property
+    def has_names(self) -> bool:
+        """Whether the user has named any settings."""
+        return any(cell.name for cell in self.cells)
+
+    def ladder(self, folder: Path) -> Ladder | None:
+        """Returns the progress of the halving in this sweep's folder; None without a halving."""
+        return None if self.halving is None else Ladder(folder, self.cells, self.halving)
+
+    def stage(self, folder: Path) -> tuple[int, list[Cell], int]:
+        """Returns the number of runs in completed rungs, the runs of the present rung, and the
+        number of runs that may follow. Without halving, all runs are in the present rung.
+        """
+        ladder = self.ladder(folder)
+        return ladder.stage() if ladder else (0, list(self.cells), 0)
+
+    @property
+    def is_here(self) -> bool:
+        """Whether a run needs a class that only this process has, such as one from a notebook."""
+        return any(cell.resolved.is_here for cell in self.cells)
+
+
+def make_plan(
+    source: Source,
+    grid: Grid,
+    seeds: int | Sequence[int],
+    overrides: Mapping[str, Any],
+    clock: str,
+    code: Path | None,
+    halving: Halving | None = None,
+) -> SweepPlan:
+    """Plan a sweep.
+
+    grid: values of which every combination runs, a list of settings, or settings by name.
+    seeds: a list of seeds, or how many to use, starting with the experiment's own seed.
+    halving: how to choose the settings that continue. Halving compares settings on validation
+        examples, so the plan sets aside some training examples for the comparison.
+    Raises: UserError if any run of the sweep is not valid, before the first run starts.
+    """
+    document, _ = document_of(source)
+    combinations = [
+        (name, {key: _plain(value) for key, value in by_full_name(one, document).items()})
+        for name, one in _combinations(grid, document)
+    ]
+    if any("experiment.seed" in settings for _, settings in combinations):
+        raise UserError(
+            "The grid must not contain experiment.seed, because a sweep combines the results of "
+            "all seeds. Remove this key from the grid, and set the number of seeds with --seeds 3 "
+            "(in Python: seeds=3 or seeds=[1, 2, 3])."
+        )
+    first = resolve(source, overrides, code).experiment.experiment.seed
+    numbers = range(first, first + seeds) if isinstance(seeds, int) else list(seeds)
+    count = len(combinations) * (seeds if isinstance(seeds, int) else len(numbers))
+    if count > MOST:
+        raise UserError(f"This grid has {count:,} runs. A sweep can have at most {MOST:,}.")
+    if not numbers or len(set(numbers)) < len(numbers):
+        raise UserError(
+            "seeds: give the number of seeds (at least 1), or a list of different seeds"
+        )
+
+    def make(settings: Settings, seed: int, name: str) -> Cell:
+        given = {**overrides, **settings, "experiment.seed": seed}
+        resolved = resolve(source, given, code)
+        task = resolved.experiment.task
+        if halving is not None and task.clients and task.validation is None:
+            resolved = resolve(source, {**given, "task.validation": VALIDATION}, code)
+        return Cell(_folder_of(settings, seed, name), settings, seed, resolved, name)
+
+    cells = [make(settings, seed, name) for seed in numbers for name, settings in combinations]
+    if len({_identity(cell.settings, cell.seed) for cell in cells}) < len(cells):
+        raise UserError("The grid contains the same settings twice.")
+    if len({cell.folder.casefold() for cell in cells}) < len(cells):
+        raise UserError(
+            "Two settings would have the same folder. Name the settings so that their names "
+            "differ in a letter or a digit."
+        )
+    if halving is not None:
+        halving.check(cells, clock)
+    keys = tuple(dict.fromkeys(key for _, settings in combinations for key in settings))
+    return SweepPlan(tuple(cells), clock, keys, halving, make)
+
+
+def save_plan(plan: SweepPlan, folder: Path) -> SweepPlan:
+    """Store the plan in the sweep's folder. Returns the plan with the folders of known runs.
+
+    The runs of this experiment's earlier plan are kept, even if their settings have new names.
+    Raises: UserError if the folder belongs to another experiment or is not a sweep's folder.
+    """
+    known: tuple[Cell, ...] = ()
+    if (folder / PLAN).exists():
+        stored = load_plan(folder)
+        if stored.clock != plan.clock:
+            raise UserError(
+                f"{folder} contains a sweep under the {stored.clock} clock. Choose another folder."
+            )
+        if stored.halving != plan.halving:
+            raise UserError(
+                f"{folder} contains a sweep {_described(stored.halving)}, but this is a "
+                f"sweep {_described(plan.halving)}. Choose another folder."
+            )
+        known = stored.cells
+    elif folder.is_dir() and any(folder.iterdir()):
+        raise UserError(
+            f"{folder} is not empty and does not contain a sweep. Choose a new or empty folder."
+        )
+    plan = _with_known(plan, known, folder)
+    make_folder(folder)
+    runs = {cell.folder: cell for cell in plan.cells}
+    for cell in known:
+        if cell.folder not in runs:
+            runs[cell.folder] = _made_again(cell, plan, folder)
+        given = runs[cell.folder].resolved
+        if what := difference_of(cell.resolved.experiment, given.experiment):
+            raise _another(folder, f"{what} differs")
+        if not has_failed(folder / cell.folder):  # a failed run may start from the beginning
+            # runs with different code are not comparable
+            check_code(given.experiment, given.code, folder / cell.folder)
+    if plan.halving is not None:
+        _check_seeds([*runs.values()], folder)
+    halving = {} if plan.halving is None else {"halving": asdict(plan.halving)}
+    entries = [_entry(cell) for cell in runs.values()]
+    document = {"clock": plan.clock, "keys": plan.keys, **halving, "runs": entries}
+    replace_file(folder / PLAN, json.dumps(document, indent=1) + "\n", durable=False)
+    return plan
+
+
+def load_plan(folder: Path) -> SweepPlan:
+    """Read the plan in a sweep's folder. Raises: UserError if the folder contains no plan."""
+    try:
+        stored = json.loads((folder / PLAN).read_text(encoding="utf-8"))
+        if not {"clock", "keys", "runs"} <= stored.keys():
+            raise ValueError("the file must have the keys 'clock', 'keys' and 'runs'")
+    except OSError:
+        raise UserError(f"{folder} does not contain a sweep: it has no {PLAN}") from None
+    except (ValueError, AttributeError) as error:
+        raise UserError(f"{folder / PLAN} is not the plan of a sweep: {error}") from None
+    cells = []
+    for entry in stored["runs"]:
+        experiment = Experiment.stored(json.dumps(entry["experiment"]))
+        resolved = Resolved(experiment, Path(entry["code"]))
+        name = entry.get("name", "")
+        cells.append(Cell(entry["folder"], entry["settings"], entry["seed"], resolved, name))
+    halving = Halving(**stored["halving"]) if "halving" in stored else None
+    return SweepPlan(tuple(cells), stored["clock"], tuple(stored["keys"]), halving)
+
+
+def is_sweep(folder: Path) -> bool:
+    """Returns whether the folder contains a sweep's plan."""
+    return (folder / PLAN).is_file()
+
+
+def label_of(settings: Settings) -> str:
+    """Returns settings as short text, such as ``quorum 3, fedbuff``."""
+    words = []
+    for key, value in settings.items():
+        short = key.rpartition(".")[2]
+        bare = short in ("strategy", "name", "kind", "mode", "algorithm")
+        text = str(value).removeprefix("python:")
+        words.append(text if bare else f"{short} {text}")
+    return ", ".join(words)
+
+
+def by_full_name(grid: Iterable[tuple[str, T]], document: Mapping[str, Any]) -> dict[str, T]:
+    """Returns the values by full key, TABLE.KEY. Raises: UserError if a key occurs twice."""
+    found: dict[str, T] = {}
+    for key, values in grid:
+        # The grid may also set a whole table, such as [[update]], which has no key of its own.
+        name = key if key in Experiment.model_fields else full_name(key, document)
+        if name in found:
+            raise UserError(
+                f"The grid contains {name} twice. List all values of this key in one place."
+            )
+        found[name] = values
+    return found
+
+
+def _by_key(settings: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
+    """Yields the settings by key. In a dict for a whole table, each key is its own setting."""
+    for key, value in settings.items():
+        if key in Experiment.model_fields and isinstance(value, Mapping):
+            yield from ((f"{key}.{inner}", one) for inner, one in value.items())
+        else:
+            yield key, value
+
+
+def _is_key(name: str, document: Mapping[str, Any]) -> bool:
+    """Returns whether this is a table or a key of the experiment."""
+    if name.partition(".")[0] in Experiment.model_fields:
+        return True
+    try:
+        return "." not in name and bool(full_name(name, document))
+    except UserError:
+        return False
+
+
+def _with_known(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan:
+    """Returns the plan, with the folders that its runs had in an earlier plan, and with the names
+    from there if the new plan has none. known: the runs of the earlier plan.
+
+    Raises: UserError if a name now stands for other settings than in the earlier plan.
+    """
+    earlier = {_identity(cell.settings, cell.seed): cell for cell in known}
+    cells = []
+    for cell in plan.cells:
+        same = earlier.get(_identity(cell.settings, cell.seed), cell)
+        cells.append(replace(cell, folder=same.folder, name=cell.name or same.name))
+    if len({cell.folder for cell in cells}) < len(cells):
+        raise _another(
+            folder, "the sweep in this folder uses one of these names for other settings"
+        )
+    return replace(plan, cells=tuple(cells))
+
+
+def _identity(settings: Settings, seed: int) -> str:
+    """Returns a text that is the same for two runs with the same settings and the same seed."""
+    return json.dumps([settings, seed], sort_keys=True)
+
+
+def _combinations(
+    grid: Grid, document: Mapping[str, Any]
+) -> list[tuple[str, Iterable[tuple[str, Any]]]]:
+    """Returns the settings to compare, each with its name, such as "FedProx"; "" if the grid has no
+    names. Raises: UserError if a name cannot be shown, or if a key has no list of values.
+    """
+    if not isinstance(grid, Mapping):
+        return [("", one.items()) for one in grid] or [("", ())]
+    tables = {str(n): settings for n, settings in grid.items() if isinstance(settings, Mapping)}
+    keys = {str(key) for settings in tables.values() for key in settings}
+    # {"quorum": {3: …, 10: …}} means the values 3 and 10, as in earlier releases.
+    are_values = all(_is_key(n, document) for n in tables) and not any(
+        _is_key(key, document) for key in keys
+    )
+    if len(tables) == len(grid) and not are_values:
+        for name in tables:
+            if not (name.strip() and name.isprintable() and len(name) <= _LONGEST_NAME):
+                raise UserError(
+                    f"{name[:_LONGEST_NAME]!r} is not a valid name for settings. Use 1 to "
+                    f"{_LONGEST_NAME} characters without line breaks."
+                )
+        return [(name, dict(_by_key(settings)).items()) for name, settings in tables.items()]
+    lists = []
+    for key, values in grid.items():
+        if isinstance(values, str | bytes) or not isinstance(values, Iterable):
+            raise UserError(f"{key}: give a list of values, such as [{values!r}]")
+        lists.append(list(values))  # once, because an iterator has its values only once
+        if not lists[-1]:
+            raise UserError(f"{key}: the list of values is empty")
+    return [("", zip(grid, values, strict=True)) for values in itertools.product(*lists)]
+
+
+def _folder_of(settings: Settings, seed: int, name: str) -> str:
+    if name:
+        short = re.sub(r"[^\w.+]+", "-", name).strip(".-")
+        return f"{short or 'run'},seed={seed}"
+    words = [f"{key.rpartition('.')[2]}={value}" for key, value in settings.items()]
+    name = re.sub(r"[^A-Za-z0-9=._,+-]+", "-", ",".join(words)).lstrip(".-")
+    if len(name) > _LONGEST:  # other names may begin in the same way
+        name = f"{name[:_LONGEST]}-{hashlib.sha256(','.join(words).encode()).hexdigest()[:8]}"
+    return f"{name or 'base'},seed={seed}"
+
+
+def _entry(cell: Cell) -> dict[str, Any]:
+    return {
+        "folder": cell.folder,
+        **({"name": cell.name} if cell.name else {}),
+        "settings": cell.settings,
+        "seed": cell.seed,
+        "code": str(cell.resolved.code.resolve()),
+        "experiment": cell.resolved.experiment.model_dump(mode="json"),
+    }
+
+
+def _made_again(cell: Cell, plan: SweepPlan, folder: Path) -> Cell:
+    """Returns a run of an earlier plan, made from the present experiment. Raises: UserError."""
+    assert plan.make is not None
+    try:
+        made = plan.make(cell.settings, cell.seed, cell.name)
+    except UserError as error:
+        raise _another(folder, f"with {label_of(cell.settings)}: {error}") from None
+    return replace(made, folder=cell.folder)
+
+
+def _another(folder: Path, why: str) -> UserError:
+    return UserError(
+        f"{folder} contains a sweep of another experiment ({why}). Choose another folder."
+    )
+
+
+def _check_seeds(runs: Sequence[Cell], folder: Path) -> None:
+    settings = by_setting(runs).values()
+    if len({frozenset(cell.seed for cell in cells) for cells in settings}) > 1:
+        raise UserError(
+            f"Halving compares settings over the same seeds, but the settings in {folder} have "
+            "different seeds. Give all settings the same seeds."
+        )
+
+
+def _described(halving: Halving | None) -> str:
+    if halving is None:
+        return "without halving"
+    return f"with halving (first limit {halving.said(halving.first)}, factor {halving.factor})"

@@ -1,0 +1,326 @@
+"""Tables of runs' results. A row shows one run, or all runs that differ only in their seed. The
+tables can be written to files.
+
+If a run never reached the target accuracy, its columns ``target_…`` are empty. The column
+``reached`` is the number of runs that reached the target.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import statistics
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fluffle.aggregator.ledger import sums
+from fluffle.aggregator.ledger.damage import of_each
+from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
+from fluffle.aggregator.ledger.summary import summarise
+from fluffle.aggregator.ledger.view import opened
+from fluffle.base.errors import needs
+from fluffle.base.outputs import trying_to
+from fluffle.base.rows import Row, as_csv, columns, of_one_type
+from fluffle.config.differences import differences, not_defaults
+from fluffle.results import paper_tables
+from fluffle.results.heatmap import describe
+from fluffle.results.paper_tables import NAME
+from fluffle.results.report.names import check_names, names_of
+from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.devices import DevicesTable
+from fluffle.sweeps.plan import is_sweep, label_of, load_plan
+from fluffle.sweeps.standings import DONE
+
+if TYPE_CHECKING:
+    from fluffle.results.run import Run
+
+_log = logging.getLogger(__name__)
+
+#: The ending of files in each format.
+SUFFIXES = {
+    **{"csv": ".csv", "parquet": ".parquet", "json": ".json"},
+    **{"latex": ".tex", "markdown": ".md"},
+}
+#: Columns from a run's summary, besides its metrics.
+_COUNTS = ("versions", "updates_counted", "dropouts", "failures", "bytes_up", "bytes_down")
+#: Columns that identify a run. Tables over several seeds have no mean of these columns.
+_NAMES = ("run", "status", "seed")
+
+
+def run_folders(folders: Sequence[Path]) -> list[Path]:
+    """Returns the folders of all runs in these folders.
+
+    Each folder can be a run, a sweep, or a folder that contains runs. Runs without any version are
+    left out. The runs of a sweep are in the order of its plan, and other runs are sorted by name.
+    """
+    found: list[Path] = []
+    for folder in folders:
+        if is_sweep(folder):
+            places = [folder / cell.folder for cell in load_plan(folder).cells]
+            found += [place for place in places if _has_version(place)]
+        elif runs := [] if (folder / LEDGER).is_file() else sorted(folder.glob(f"*/{LEDGER}")):
+            found += [run.parent for run in runs if _has_version(run.parent)]
+        else:
+            found.append(folder)
+    return found
+
+
+def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
+    """Returns a row for each run: the settings that differ between runs, the seed, and the results.
+    For a sweep with named settings, each row also has the name of its settings, ``case``.
+
+    ``accuracy`` and ``loss`` are from test examples. ``time_s`` is virtual or real time. The
+    columns ``target_…`` are the costs up to the first evaluation that reaches the accuracy
+    ``target``; None if no evaluation reaches it. If the run has validation examples, ``target``
+    applies to the accuracy on them. The run's own target works in the same way. Raises: UserError.
+    """
+    places = run_folders(folders)
+    names = names_of(places)
+    read = results_of(places, target)
+    experiments = [experiment for experiment, _ in read]
+    named = {n for e in experiments for n in not_defaults(e)} - {"experiment.seed"}
+    differ = {n: v for n, v in differences(experiments).items() if n in named}
+    rows = []
+    for index, (experiment, result) in enumerate(read):
+        row: Row = {"run": result.pop("run")}
+        row |= {NAME: names.get(Path(row["run"]))} if names else {}
+        row |= {_short(name, differ): values[index] for name, values in differ.items()}
+        rows.append(row | {"seed": experiment.experiment.seed} | result)
+    return rows
+
+
+def results_of(places: Sequence[Path], target: float | None) -> list[tuple[Experiment, Row]]:
+    """Returns the experiment and the results of each run, as for ``rows_of``. Raises: UserError."""
+    check_target(target)
+    return of_each(places, lambda folder: _read(folder, target))
+
+
+def check_target(target: float | None) -> None:
+    """Raises: UserError if the target is not in (0, 1], for example because it is a percentage."""
+    if target is not None and not 0 < target <= 1:
+        raise UserError(f"target {target}: an accuracy must be above 0 and at most 1")
+
+
+def over_seeds(rows: Sequence[Row], settings: Sequence[str]) -> list[Row]:
+    """Returns a row for each setting. The row has the number of seeds, then two columns for each
+    result, such as ``accuracy`` and ``accuracy_std``: the mean and the sample standard deviation.
+    Runs without this result are left out.
+    """
+    groups: dict[str, list[Row]] = {}
+    for row in rows:
+        key = json.dumps([row.get(name) for name in settings], sort_keys=True)
+        groups.setdefault(key, []).append(row)
+    others = (*_NAMES, *settings, "reached", "stopped_at")
+    numbers = [name for name in columns(rows) if name not in others]
+    result = []
+    for group in groups.values():
+        made: Row = {name: group[0].get(name) for name in settings}
+        made["seeds"] = len(group)
+        for name in numbers:
+            values = [row[name] for row in group if isinstance(row.get(name), int | float)]
+            made[name] = statistics.fmean(values) if values else None
+            made[f"{name}_std"] = statistics.stdev(values) if len(values) > 1 else None
+        if "reached" in group[0]:
+            made["reached"] = sum(row["reached"] for row in group)
+        if "stopped_at" in group[0]:  # a halving treats all seeds of a setting alike
+            made["stopped_at"] = group[0]["stopped_at"]
+        result.append(made)
+    return result
+
+
+def warn_of_unlike(rows: Sequence[Row]) -> None:
+    """Warn if some runs have not finished, or if some settings lack seeds."""
+    if going := [Path(row["run"]).name for row in rows if row["status"] not in DONE]:
+        _log.warning(
+            "%d of %d runs have not finished, so the table shows the results of their newest "
+            "version: %s",
+            len(going),
+            len(rows),
+            ", ".join(going),
+        )
+    names = settings_in(rows)
+    found = over_seeds(rows, names)
+    if len({row["seeds"] for row in found}) > 1:
+        labels = (row.get(NAME) or label_of({name: row[name] for name in names}) for row in found)
+        counts = (f"{label}: {row['seeds']}" for label, row in zip(labels, found, strict=True))
+        _log.warning("The settings have different numbers of seeds (%s)", "; ".join(counts))
+
+
+def with_names(rows: Sequence[Row], names: Sequence[str]) -> list[Row]:
+    """Returns the rows with the names of their settings, in the order in which settings appear.
+
+    Raises: UserError if there are more or fewer settings than names.
+    """
+    settings = [name for name in settings_in(rows) if name != NAME]
+    labels = [label_of({name: row.get(name) for name in settings}) for row in rows]
+    check_names(names, [*dict.fromkeys(labels)])
+    named = dict(zip(dict.fromkeys(labels), names, strict=True))
+    return [
+        {"run": row["run"], NAME: named[label]}
+        | {column: value for column, value in row.items() if column not in ("run", NAME)}
+        for row, label in zip(rows, labels, strict=True)
+    ]
+
+
+def settings_in(rows: Sequence[Row]) -> list[str]:
+    """Returns the names of the columns with settings. They are between the run's name and the seed.
+    In a table with one row for each setting, they are to the left of ``seeds``.
+    """
+    found: list[str] = []
+    for names in map(list, rows):
+        if "seed" in names:
+            found += names[1 : names.index("seed")]
+        elif "seeds" in names:
+            found += names[: names.index("seeds")]
+    return list(dict.fromkeys(found))
+
+
+def write_rows(
+    rows: Sequence[Row],
+    kind: str,
+    path: Path | None,
+    *,
+    wanted: Sequence[str] = (),
+    target: float | None = None,
+    caption: str = "",
+) -> str | None:
+    """Write the rows to a file. Without a path, return the rows as text. Raises: UserError.
+
+    wanted: the columns to show in addition to the settings. Default: all columns; in LaTeX
+        and Markdown, only the accuracy and the time.
+    target, caption: for LaTeX and Markdown.
+    """
+    if kind in ("latex", "markdown") or wanted:
+        settings = settings_in(rows)
+        names = paper_tables.chosen(rows, wanted, settings)
+        if kind in ("latex", "markdown"):
+            table = paper_tables.table(rows, names, settings, target)
+            form = paper_tables.latex if kind == "latex" else paper_tables.markdown
+            return _written(form(table, caption), path)
+        with_spreads = [column for name in names for column in (name, f"{name}_std")]
+        rows = [{name: row[name] for name in with_spreads if name in row} for row in rows]
+    if kind == "parquet":
+        if path is None:
+            raise UserError("--format parquet needs a file. Add --out FILE.parquet.")
+        _write_parquet(rows, path)
+        return None
+    text = as_csv(rows) if kind == "csv" else json.dumps(list(rows), indent=1) + "\n"
+    return _written(text, path)
+
+
+def caption_of(rows: Sequence[Row], run: Run, over_seeds: bool = True) -> str:
+    """Returns a caption: the seeds, the settings that all runs share, and what ended the runs.
+
+    run: any of the runs. over_seeds: whether the table has means over the seeds.
+    """
+    experiment, is_virtual = run.experiment, run.clock == "virtual"
+    differ = {name.rpartition(".")[2] for name in settings_in(rows)}
+    seeds = sorted({row["seed"] for row in rows})
+    are_in_order = len(seeds) > 1 and seeds == [*range(seeds[0], seeds[-1] + 1)]
+    said = f"{seeds[0]} to {seeds[-1]}" if are_in_order else ", ".join(map(str, seeds))
+    facts = {
+        "name": experiment.task.name,
+        "clients": f"{experiment.everybody:,} clients",
+        "partition": describe(experiment.partition),
+        **_troubles(experiment),
+    }
+    until = experiment.experiment
+    if any(row["versions"] >= until.versions for row in rows):
+        facts["versions"] = f"{until.versions:,} versions"
+    if until.max_minutes and any(row["time_s"] >= until.max_minutes * 60 for row in rows):
+        facts["max_minutes"] = f"{until.max_minutes:g} min{' of virtual time' * is_virtual}"
+    if until.target_accuracy:
+        facts["target_accuracy"] = f"stopped at {until.target_accuracy * 100:.4g} % accuracy"
+    if differ & {"kind", "alpha"}:
+        del facts["partition"]
+    shared = ", ".join(text for key, text in facts.items() if key not in differ)
+    what = f"seed {said}" if len(seeds) == 1 else f"{len(seeds)} seeds ({said})"
+    is_mean = over_seeds and len(seeds) > 1
+    text = f"{'Mean and standard deviation over' if is_mean else 'Results of'} {what} for {shared}."
+    if any("reached" in row for row in rows):
+        text += " A target accuracy counts as reached at the first evaluation that shows it."
+        if is_mean and not all(row["reached"] for row in rows):
+            text += " The costs of the target accuracy are means over the runs that reached it."
+    return text if "virtual" in text or not is_virtual else f"{text} Times are virtual."
+
+
+def _troubles(experiment: Experiment) -> dict[str, str]:
+    """Returns a text for each key that makes the simulated devices unreliable."""
+    devices = (experiment.devices or DevicesTable()).with_preset
+    found = {}
+    if devices.delay_s:
+        found["delay_s"] = f"delays of about {devices.delay_s:g} s"
+    if devices.availability not in (None, "always"):
+        found["availability"] = "clients that are sometimes absent"
+    if devices.dropout:
+        found["dropout"] = f"{devices.dropout * 100:.3g} % of the trainings lost"
+    return found
+
+
+def _read(folder: Path, target: float | None) -> tuple[Experiment, Row]:
+    with opened(folder) as ledger:
+        meta = ledger.meta
+        if "experiment" not in meta or ledger.latest_version() < 0:
+            raise UserError(f"{folder} has no results yet: the run has not made its first model")
+        summary = summarise(ledger)
+        spent = {} if target is None else _at(ledger, target)
+        experiment = ledger.experiment
+    result: Row = {"run": str(folder), "status": summary["status"]}
+    result |= summary["metrics"]
+    result |= {f"client_{name}": v for name, v in (summary["by_client"] or {}).items()}
+    result |= {name: summary[name] for name in _COUNTS}
+    result["rejected"] = sum(summary["updates_rejected"].values())
+    result["time_s"] = summary["wall_s"]
+    return experiment, result | spent
+
+
+def _at(ledger: LedgerReader, target: float) -> Row:
+    travelled = accumulate(size for *_, size in sums.counted_by_version(ledger))
+    for row, sent in zip(history(ledger), travelled, strict=False):  # the run may still continue
+        accuracy = row.get("validation_accuracy", row.get("accuracy"))
+        if accuracy is not None and accuracy >= target:
+            spent = {"target_updates": row["updates_total"], "target_time_s": row["time_s"]}
+            return {"reached": True, **spent, "target_bytes": sent}
+    nothing = dict.fromkeys(("target_updates", "target_time_s", "target_bytes"))
+    return {"reached": False, **nothing}
+
+
+def _written(text: str, path: Path | None) -> str | None:
+    """Write the text to a file; without a path, return it."""
+    if path is None:
+        return text
+    with trying_to(f"write {path}"):
+        path.write_text(text, encoding="utf-8")
+    return None
+
+
+def _has_version(folder: Path) -> bool:
+    try:
+        with opened(folder) as ledger:
+            return ledger.latest_version() >= 0
+    except NoRun:
+        return False
+    except UserError:
+        return True  # it has a damaged run, which the next reader reports
+
+
+def _short(name: str, names: Mapping[str, Any]) -> str:
+    """Returns a setting's key, with its table only if another key or column has the same name."""
+    key = name.rpartition(".")[2]
+    alone = sum(other.rpartition(".")[2] == key for other in names) == 1
+    return key if alone and key not in (*_NAMES, *_COUNTS, "name", "kind") else name
+
+
+def _write_parquet(rows: Sequence[Row], path: Path) -> None:
+    with needs("data", "Parquet needs pyarrow"):
+        import pyarrow as pa
+        from pyarrow import parquet
+    table = {name: [of_one_type(row.get(name)) for row in rows] for name in columns(rows)}
+    for name, values in table.items():  # a column has one type, but a setting may have several
+        if len({type(v) for v in values if v is not None} - {int, float}) > 1:
+            table[name] = [None if v is None else str(v) for v in values]
+    with trying_to(f"write {path}"):
+        parquet.write_table(pa.table(table), path)

@@ -1,0 +1,308 @@
+"""``fl.sweep``: runs all combinations of settings with several seeds, and compares the results."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fluffle.base import logs
+from fluffle.base.durations import seconds_of
+from fluffle.base.errors import OneLine
+from fluffle.config.sources import Source, resolve
+from fluffle.plugins.user_code import forget_changed
+from fluffle.results.frames import frame, warn_of_missing
+from fluffle.results.paper_tables import NAME
+from fluffle.results.run import Run
+from fluffle.results.run_folders import new_folder
+from fluffle.runner.placement import CLOCKS
+from fluffle.schemas import UserError
+from fluffle.schemas.experiment import log as experiment_log
+from fluffle.sweeps import results
+from fluffle.sweeps.halving import Halving
+from fluffle.sweeps.jobs import try_again, work, work_in_processes
+from fluffle.sweeps.plan import Grid, SweepPlan, load_plan, make_plan, save_plan
+from fluffle.sweeps.random_search import Range, draws
+from fluffle.sweeps.standings import DONE, has_ended, reason_of, status_of
+from fluffle.worker.tasks.registry import data_at
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+#: Tables in a sweep's folder: a row for each run, and a row for each setting over its seeds.
+RUNS, TABLE = "runs.csv", "table.csv"
+
+
+class SweepStopped(OneLine, KeyboardInterrupt):
+    """A sweep was interrupted. The same call with the same ``out`` continues the sweep."""
+
+    def __init__(self, sweep: Sweep) -> None:
+        done = len(sweep.runs)
+        super().__init__(
+            f"Stopped after {done} of {len(sweep)} runs. To continue, repeat the call with "
+            f"out={str(sweep.folder)!r}."
+        )
+        self.sweep = sweep
+
+
+class Sweep:
+    """The runs of a sweep, finished or not. Each property reads the folder again."""
+
+    def __init__(self, folder: str | Path, *, data: str | Path | None = None) -> None:
+        """data: as for ``fl.load``. Raises: UserError if the folder does not contain a sweep."""
+        self.folder, self._data = Path(folder), data
+        self.plan: SweepPlan = load_plan(self.folder)
+
+    @property
+    def runs(self) -> list[Run]:
+        """The runs that have ended, in the order of the plan."""
+        return list(self)
+
+    @property
+    def failed(self) -> dict[str, str]:
+        """The failed runs: the name of each run's folder, with the reason."""
+        places = (self.folder / cell.folder for cell in self.plan.cells)
+        return {place.name: reason_of(place) for place in places if status_of(place) == "failed"}
+
+    def __iter__(self) -> Iterator[Run]:
+        for cell in self.plan.cells:
+            place = self.folder / cell.folder
+            if status_of(place) in DONE:
+                yield Run(place, code=cell.resolved.code, data=self._data)
+
+    def __len__(self) -> int:
+        """Returns the number of all runs in the plan, finished or not."""
+        return len(self.plan.cells)
+
+    @property
+    def left(self) -> int:
+        """The number of runs that the sweep must still do, also in later rungs of a halving."""
+        _, here, ahead = self.plan.stage(self.folder)
+        return ahead + sum(not has_ended(self.folder, cell) for cell in here)
+
+    def rows(self, target: float | None = None) -> list[dict[str, Any]]:
+        """Returns a dict for each run that has ended: its settings, seed, metrics and costs.
+
+        With halving, the dict also has ``stopped_at``: the rung at which the run's setting stopped,
+        or None.
+        """
+        read = results.results_of([run.folder for run in self], target)
+        settings = self._settings({"seed", *(name for _, result in read for name in result)})
+        ladder = self.plan.ladder(self.folder)
+        stopped = ladder.stopped_at() if ladder else {}
+        rows = []
+        for experiment, result in read:
+            name = Path(result.pop("run")).name
+            row = {"run": name, **settings[name], "seed": experiment.experiment.seed, **result}
+            rows.append(row | ({"stopped_at": stopped.get(name)} if ladder else {}))
+        return rows
+
+    def table_rows(self, target: float | None = None) -> list[dict[str, Any]]:
+        """Returns a dict for each combination: means and standard deviations over the seeds."""
+        rows = self.rows(target)
+        return results.over_seeds(rows, results.settings_in(rows))
+
+    def table(self, target: float | None = None) -> pd.DataFrame:
+        """Returns ``table_rows`` as a DataFrame, with columns such as ``accuracy`` and
+        ``accuracy_std``. With a target accuracy, further columns have the costs of reaching it. The
+        column ``reached`` is the number of runs that reached the target.
+
+        Raises: UserError if pandas is not installed.
+        """
+        return frame([_accuracy_first(row) for row in self.table_rows(target)])
+
+    def plot(self, metric: str | None = None, by: str = "time") -> Figure:
+        """Plot means over the seeds, with their spread, like ``Run.plot``. Raises: UserError."""
+        from fluffle.results.pictures import plot
+
+        return plot([run.folder for run in self], metric, by)
+
+    def report(
+        self, out: str | Path | None = None, *, target: float | None = None,
+        price: float | None = None,
+    ) -> Path:  # fmt: skip
+        """Write a report of all runs; returns the path of its page.
+
+        Default: ``report`` in this folder.
+        """
+        from fluffle.results.pictures import report
+
+        folders = [run.folder for run in self]
+        if not folders:
+            raise UserError(f"{self.folder} has nothing to report yet: no run has ended")
+        return report(folders, Path(out) if out else self.folder / "report", target, price)
+
+    def save_table(
+        self, path: str | Path, columns: Sequence[str] = (), *, target: float | None = None,
+        caption: str | None = None,
+    ) -> Path:  # fmt: skip
+        """Write a table: one row for each setting, with the mean and standard deviation over its
+        seeds. ``.tex`` and ``.md`` are for papers. ``.csv``, ``.json`` and ``.parquet`` are for
+        programs: their numbers are not rounded.
+
+        columns: the results to show, such as ``["accuracy", "time_s"]``, beside the settings.
+        caption: for ``.tex`` and ``.md``. Default: a caption that names the seeds and the settings.
+        Raises: UserError.
+        """
+        path = Path(path)
+        kind = next((k for k, suffix in results.SUFFIXES.items() if suffix == path.suffix), None)
+        if kind is None:
+            raise UserError(f"{path}: the name must end in {', '.join(results.SUFFIXES.values())}")
+        runs = self.runs
+        if not runs:
+            raise UserError(f"{self.folder} has no results yet: no run has ended")
+        rows = self.rows(target)
+        results.warn_of_unlike(rows)
+        caption = results.caption_of(rows, runs[0]) if caption is None else caption
+        table = self.table_rows(target)
+        results.write_rows(table, kind, path, wanted=columns, target=target, caption=caption)
+        return path
+
+    def write_tables(self, target: float | None = None) -> None:
+        """Write ``runs.csv`` and ``table.csv`` to the sweep's folder."""
+        results.write_rows(self.rows(target), "csv", self.folder / RUNS)
+        results.write_rows(self.table_rows(target), "csv", self.folder / TABLE)
+
+    def _settings(self, taken: Collection[str]) -> dict[str, dict[str, Any]]:
+        """Returns each run's settings by its folder. Keys are shortened, as in ``quorum`` for
+        ``aggregation.quorum``. A key keeps its full name if the short name is in ``taken`` or
+        belongs to two keys.
+        """
+        short = {key: key.rpartition(".")[2] for key in self.plan.keys}
+        names = [*short.values(), *taken]
+        names += [NAME] * self.plan.has_names
+        alone = {k: s if names.count(s) == 1 else k for k, s in short.items()}
+        return {
+            cell.folder: {
+                **({NAME: cell.label} if self.plan.has_names else {}),
+                **{alone.get(key, key): value for key, value in cell.settings.items()},
+            }
+            for cell in self.plan.cells
+        }
+
+    def __repr__(self) -> str:
+        return f"<fluffle.Sweep {self.folder}: {len(self.runs)} of {len(self)} runs>"
+
+
+def sweep(
+    source: Source,
+    grid: Grid | Mapping[str, Sequence[Any] | Range],
+    *,
+    random: int | None = None,
+    halving: Halving | None = None,
+    seeds: int | Sequence[int] = 1,
+    jobs: int = 1,
+    budget: str | float | None = None,
+    out: str | Path | None = None,
+    clock: str = "virtual",
+    slots: int = 0,
+    code: str | Path | None = None,
+    data: str | Path | None = None,
+    target: float | None = None,
+    progress: bool = True,
+    **overrides: Any,
+) -> Sweep:
+    """Run all settings of a grid with every seed. Finished runs are not repeated.
+
+    source, code, data, overrides: as for ``fl.run``.
+    grid: has one of three forms. A dict of values by key, such as ``{"quorum": [1, 3, 10],
+    "concurrency": [10, 50]}``, means all combinations. A dict of settings by name, such as
+    ``{"FedAvg": {}, "FedProx": {"proximal_mu": 0.1}}``, means exactly these settings. Tables and
+    figures show these names. If you need no names, give a list of settings.
+    random: draw this many settings from the grid. The grid's values may then also be an
+        ``fl.Range``.
+    halving: run all settings briefly and continue with the best. Default: run all to the end.
+    seeds: how many seeds, starting with the experiment's own; or a list of seeds.
+    budget: seconds, or text such as "90m". After this time, no further run starts, but runs that
+        have started continue to their end. The result's ``left`` is the number of remaining runs.
+        To continue with the remaining runs, repeat the call.
+    jobs: the number of processes. 1 means this process, with ``slots`` training threads.
+    out: the sweep's folder. If this folder already contains the sweep, the sweep continues, and a
+    larger grid adds runs. Default: a new folder in ``runs/``.
+    clock: "virtual" or "real". Under the virtual clock, a run's results do not depend on other
+        runs at the same time.
+    target: an accuracy. The tables in the folder then show the cost of reaching this accuracy.
+
+    Raises: UserError before the first run if a combination is not valid; SweepStopped (a
+    KeyboardInterrupt) after Ctrl-C. If a run fails, it is listed in ``failed``, and the other runs
+    continue.
+    """
+    from fluffle.sweeps.display import SweepDisplay
+
+    warn_of_missing()
+    if clock not in CLOCKS:
+        raise UserError(f"clock={clock!r}: choose {' or '.join(CLOCKS)}")
+    if jobs < 1:
+        raise UserError(f"jobs={jobs}: the number must be at least 1")
+    results.check_target(target)
+    seconds = None if budget is None else seconds_of(budget)
+    forget_changed()
+    with logs.once_each(experiment_log):
+        settings = _drawn(source, grid, random, overrides)
+        code = None if code is None else Path(code)
+        plan = make_plan(source, settings, seeds, overrides, clock, code=code, halving=halving)
+    if jobs > 1 and plan.is_here:
+        raise UserError(
+            "This Python process defines a class that the experiment uses, and the sweep's other "
+            "processes cannot load it. Move the class to a file, such as my_task.py, and pass "
+            "'my_task.py:MyTask' instead of the class. Or use jobs=1."
+        )
+    name = plan.cells[0].resolved.experiment.experiment.name
+    folder = Path(out) if out else new_folder(f"sweep-{name}")
+    plan = save_plan(plan, folder)
+    try_again(folder, plan)
+    made = Sweep(folder, data=data and Path(data).resolve())
+    until = math.inf if seconds is None else time.time() + seconds
+    with (
+        data_at(None if data is None else Path(data)),
+        logs.shown() if progress else nullcontext(),
+        SweepDisplay(folder, made.plan, shown=progress) as display,
+    ):
+        look_now = partial(display.look, now=True)  # shows which settings continue
+        try:
+            if jobs > 1:
+                stopped = work_in_processes(folder, jobs, display.look, until)
+            else:
+                stopped = work(folder, made.plan, slots, display.show_end, look_now, until)
+        except KeyboardInterrupt:
+            stopped = True
+    made.write_tables(target)
+    if stopped:
+        raise SweepStopped(made)
+    return made
+
+
+def _drawn(
+    source: Source,
+    grid: Grid | Mapping[str, Sequence[Any] | Range],
+    random: int | None,
+    overrides: Mapping[str, Any],
+) -> Any:
+    """Returns the grid, or settings drawn from it. Raises: UserError."""
+    if random is not None:
+        values = grid.items() if isinstance(grid, Mapping) else ()
+        lists = {key: one for key, one in values if not isinstance(one, Mapping)}
+        if len(lists) < len(grid):
+            raise UserError("A random search needs a dict with values for each key.")
+        return draws(lists, random, resolve(source, overrides).experiment.experiment.seed)
+    if isinstance(grid, Mapping) and any(isinstance(v, Range) for v in grid.values()):
+        raise UserError(
+            "The grid contains a range. Also say how many random settings to try, for example "
+            "random=20."
+        )
+    return grid
+
+
+def _accuracy_first(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Put the accuracy first, and the time until the target accuracy last. If a table is wide,
+    pandas prints only its first and last columns.
+    """
+    first = [name for name in (NAME, "accuracy", "accuracy_std") if name in row and NAME in row]
+    last = [name for name in ("reached", "target_time_s", "target_time_s_std") if name in row]
+    between = [name for name in row if name not in (*first, *last)]
+    return {name: row[name] for name in (*first, *between, *last)}

@@ -1,0 +1,78 @@
+"""Terminals that are not UTF-8, and users who have no home folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from fluffle.base.terminal import ALIKE
+from tests.toy import write_toy
+
+
+def command(*arguments, cwd, **settings):
+    """``fluffle`` for a user whose terminal has this encoding."""
+    environment = {k: v for k, v in os.environ.items() if k not in ("LC_ALL", "PYTHONUTF8")}
+    words = [sys.executable, "-m", "fluffle", *map(str, arguments)]
+    return subprocess.run(words, cwd=cwd, env=environment | settings, capture_output=True)
+
+
+def test_a_character_that_a_terminal_lacks_is_written_with_others():
+    assert "5 … 7 – é ü".encode("iso8859-1", ALIKE) == b"5 ... 7 - \xe9 \xfc"
+    told = json.dumps({"client": "Kö\U0001f407ln\udcc3"}, ensure_ascii=False)
+    assert json.loads(told.encode("ascii", ALIKE)) == {"client": "Kö\U0001f407ln\udcc3"}
+
+
+@pytest.mark.parametrize(
+    "terminal",
+    [{"PYTHONIOENCODING": "iso8859-1"}, {"LC_ALL": "C", "PYTHONUTF8": "0"}],
+    ids=["latin-1", "ascii"],
+)
+def test_a_run_on_a_terminal_without_utf_8_says_how_it_ended(tmp_path, terminal):
+    write_toy(tmp_path)
+    done = command(
+        *("run", "toy.toml", "--clock", "virtual", "--out", "grün"),
+        cwd=tmp_path,
+        **terminal,
+    )
+    assert done.returncode == 0, done.stderr
+    assert b"finished" in done.stderr
+    assert b"Traceback" not in done.stderr + done.stdout
+
+
+def test_help_is_shown_on_a_terminal_without_utf_8(tmp_path):
+    done = command("run", "--help", cwd=tmp_path, LC_ALL="C", PYTHONUTF8="0")
+    assert done.returncode == 0, done.stderr
+    assert b"--broker" in done.stdout
+
+
+def test_a_notebook_shows_a_users_error_in_one_line(tmp_path):
+    pytest.importorskip("IPython")
+    cell = "import fluffle as fl; fl.run('missing.toml')"
+    words = [sys.executable, "-m", "IPython", "--colors=NoColor", "--HistoryManager.enabled=False"]
+    done = subprocess.run(
+        [*words, "-c", cell],
+        cwd=tmp_path,
+        env=os.environ | {"IPYTHONDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+    )
+    shown = [line for line in (done.stdout + done.stderr).splitlines() if line.strip()]
+    assert len(shown) == 1, shown
+    assert shown[0].startswith("UserError: ")
+    assert "missing.toml" in shown[0]
+
+
+def test_a_user_without_a_home_folder_can_draw_a_report(tmp_path):
+    pytest.importorskip("bokeh")
+    # Given a user of whom the system knows no home folder, as in some containers
+    script = (
+        "import os, pwd; del os.environ['HOME']; pwd.getpwuid = lambda uid: {}[uid]\n"
+        "import fluffle.results.report.interactive; print('imported')"
+    )
+    words = [sys.executable, "-c", script]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True)
+    assert done.stdout == "imported\n", done.stderr

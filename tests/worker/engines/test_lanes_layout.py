@@ -1,0 +1,64 @@
+"""How the JAX engine lays trainings out as rows of examples."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from fluffle.worker.engines.jax.layout import Shape, layout, orders, rounded, shape_of
+
+
+@pytest.mark.parametrize(
+    ("examples", "padded", "expected"),
+    [
+        (60, True, Shape(2, 6, 10, 0, masked=False, skips=False)),
+        (64, True, Shape(2, 8, 10, 0, masked=True, skips=True)),  # seven batches
+        (64, False, Shape(2, 6, 10, 4, masked=False, skips=False)),
+        (5, True, Shape(2, 1, 6, 0, masked=True, skips=False)),
+        (5, False, Shape(2, 0, 1, 5, masked=False, skips=False)),
+        (10, True, Shape(2, 1, 10, 0, masked=False, skips=False)),
+    ],
+)
+def test_shapes(examples: int, padded: bool, expected: Shape) -> None:
+    assert shape_of(examples, 2, 10, padded) == expected
+
+
+def test_steps_are_rounded_up_by_a_half_at_most() -> None:
+    steps = range(1, 2000)
+    assert all(n <= rounded(n) <= max(n, 1.5 * n) for n in steps)
+    assert len({rounded(n) for n in steps}) < 24
+    assert rounded(0) == 0
+
+
+@pytest.mark.parametrize("examples", [1, 5, 10, 60, 64, 73])
+@pytest.mark.parametrize("padded", [True, False])
+def test_each_epoch_has_every_example_once(examples: int, padded: bool) -> None:
+    shape = shape_of(examples, 3, 10, padded)
+    # Others of the same shape are laid out with them.
+    sizes = [n for n in range(1, 100) if shape_of(n, 3, 10, padded) == shape]
+    mine = [np.arange(100, 100 + n, dtype=np.int32) for n in sizes]
+    seeds = np.arange(len(sizes), dtype=np.uint64)
+    found = layout(mine, shape, seeds)
+    for i, indices in enumerate(mine):
+        orders = []
+        for rows, counts, rest in zip(
+            found.indices[i], found.counts[i], found.rest[i], strict=True
+        ):
+            taken = [*(e for row, n in zip(rows, counts, strict=True) for e in row[:n]), *rest]
+            assert sorted(taken) == indices.tolist()
+            orders.append(tuple(taken))
+        # What fills up is its own as well
+        assert np.isin(found.indices[i], indices).all()
+        # In an order of its own, whoever the others are
+        assert len(indices) == 1 or len(set(orders)) > 1
+        alone = layout([indices], shape, seeds[i : i + 1])
+        assert np.array_equal(alone.indices[0], found.indices[i])
+        assert np.array_equal(alone.rest[0], found.rest[i])
+
+
+def test_orders_are_as_likely_as_each_other() -> None:
+    found = orders(np.arange(60_000, dtype=np.uint64), np.full(60_000, 4), 1)[:, 0]
+    _, counts = np.unique(found, axis=0, return_counts=True)
+    assert len(counts) == 24
+    expected = len(found) / 24
+    assert ((counts - expected) ** 2 / expected).sum() < 49.7  # chi-squared, 23 degrees, p = 0.001

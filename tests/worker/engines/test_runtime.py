@@ -1,0 +1,184 @@
+"""TensorFlow's process-wide settings, each in a process of its own."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.tensorflow
+
+
+def run(code: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+
+
+def test_a_training_has_one_core_and_configuring_twice_changes_nothing() -> None:
+    # When TensorFlow is configured twice
+    done = run(
+        "from fluffle.worker.engines.runtime import configure; configure(3); configure(1)\n"
+        "import tensorflow as tf; t = tf.config.threading\n"
+        "print(t.get_intra_op_parallelism_threads(), t.get_inter_op_parallelism_threads() >= 3)"
+    )
+
+    # Then each training has one core, there is a thread for each slot, and nothing is logged
+    assert done.stdout.split() == ["1", "True"], done.stderr
+    assert done.stderr == ""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("threads", "said"), [("0", "Other code in this process used TensorFlow"), ("1", "")]
+)
+def test_tensorflow_that_was_in_use_before_goes_on_as_it_is(threads: str, said: str) -> None:
+    # Given code that has used TensorFlow with its own number of threads, as notebooks do
+    done = run(
+        "import logging, sys; logging.basicConfig(stream=sys.stdout)\n"
+        "import tensorflow as tf\n"
+        f"tf.config.threading.set_intra_op_parallelism_threads({threads}); tf.constant(1) + 1\n"
+        "from fluffle.worker.engines.runtime import configure; configure(1); configure(2)"
+    )
+    # Then it can be used, and where that may show in results it is said, once
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count("Other code in this process used TensorFlow") == bool(said)
+
+
+@pytest.mark.thorough
+def test_what_keras_looks_for_in_passing_is_imported_when_it_is_used(tmp_path: Path) -> None:
+    # Given a process of ours that has imported Keras, and nothing that it has no use for
+    done = run(
+        "import sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "import keras, numpy as np\n"
+        "extras = 'IPython', 'jax', 'matplotlib', 'pandas', 'scipy'\n"
+        "print([name for name in extras if name in sys.modules])\n"
+        # When somebody's code in it uses them with Keras
+        "import pandas as pd; x = pd.DataFrame({'a': [1.0, 2.0]})\n"
+        "model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])\n"
+        "print(model.predict(x, verbose=0).shape)\n"
+        "images = np.zeros((1, 4, 4, 3), 'float32')\n"
+        "draw = keras.visualization.plot_image_gallery\n"
+        f"draw(images, rows=1, cols=1, path={str(tmp_path / 'a.png')!r})"
+    )
+    # Then they are there
+    assert done.stdout.splitlines() == ["[]", "(2, 1)"], done.stderr
+    assert (tmp_path / "a.png").stat().st_size > 0
+
+
+@pytest.mark.thorough
+def test_parts_of_tensorflow_that_training_does_not_use_are_imported_when_they_are_used() -> None:
+    done = run(
+        "import gc, sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "import tensorflow as tf; print('tensorflow._api.v2.compat' in sys.modules)\n"
+        "print(tf.compat.v1.get_default_graph().building_function, tf.compat.as_text(b'a'))\n"
+        "tf.debugging.assert_equal(1, 1); print(tf.lite.Optimize.DEFAULT.name)\n"
+        "import tensorflow.compat.v1 as old; print(old.Session.__name__, gc.isenabled())"
+    )
+    assert done.stdout.split() == ["False", "False", "a", "DEFAULT", "Session", "True"], done.stderr
+
+
+@pytest.mark.thorough
+def test_a_later_import_replaces_no_other_part_of_tensorflow() -> None:
+    done = run(
+        "from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "import tensorflow as tf; from operator import attrgetter\n"
+        "from fluffle.worker.engines.lean_import import _UNUSED\n"
+        "before = dict(vars(tf))\n"
+        "for part in (*_UNUSED, 'saved_model'): hasattr(attrgetter(part)(tf), 'anything')\n"
+        "print([name for name in before if not vars(tf)[name] is before[name]])"
+    )
+    assert done.stdout.strip() == "[]", done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("used", "name"),
+    [("nn.RNNCellDropoutWrapper", "DropoutWrapper"), ("saved_model.load", "load")],
+)
+def test_the_old_keras_in_tensorflow_is_imported_when_it_is_needed(used: str, name: str) -> None:
+    done = run(
+        "import sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "import tensorflow as tf; print('tensorflow.python.keras' in sys.modules)\n"
+        f"print(tf.{used}.__name__, 'tensorflow.python.keras' in sys.modules)\n"
+        "print(hasattr(tf.nn, 'unknown'))"
+    )
+    assert done.stdout.split() == ["False", name, "True", "False"], done.stderr
+
+
+@pytest.mark.parametrize(
+    ("engine", "first"),
+    [
+        ("tensorflow", "tensorflow"),
+        *(
+            pytest.param("jax", first, marks=pytest.mark.thorough)
+            for first in ("keras", "tensorflow")
+        ),
+    ],
+)
+def test_keras_is_as_it_comes_whatever_a_machine_says(
+    tmp_path: Path, engine: str, first: str
+) -> None:
+    pytest.importorskip(engine)
+    # Given a user whose Keras has another backend, dtype and order of axes
+    told = '{"floatx": "float64", "epsilon": 0.1, "backend": "torch", "nnx_enabled": true, '
+    (tmp_path / "keras.json").write_text(told + '"image_data_format": "channels_first"}')
+    script = (
+        f"from fluffle.worker.engines.runtime import configure; configure(1, {engine!r})\n"
+        f"import {first}, keras; c = keras.config\n"
+        "print(c.backend(), c.floatx(), c.epsilon(), c.image_data_format(), c.dtype_policy().name)"
+    )
+    environment = {**os.environ, "KERAS_HOME": str(tmp_path), "KERAS_BACKEND": "torch"}
+    # When a worker imports it, or TensorFlow, which looks for Keras first
+    command = [sys.executable, "-c", script]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    # Then it is what every other worker has
+    as_it_comes = ["float32", "1e-07", "channels_last", "float32"]
+    assert done.stdout.split() == [engine, *as_it_comes], done.stderr
+
+
+@pytest.mark.thorough
+def test_keras_that_was_used_before_makes_the_same_layers(tmp_path: Path) -> None:
+    # Given a notebook that has made a layer, with a dtype of a user's keras.json
+    (tmp_path / "keras.json").write_text('{"floatx": "float64"}')
+    script = (
+        "import keras; print(keras.layers.Dense(1).dtype)\n"
+        "from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "print(keras.layers.Dense(1).dtype)"
+    )
+    environment = {**os.environ, "KERAS_HOME": str(tmp_path)}
+    done = subprocess.run(
+        [sys.executable, "-c", script], env=environment, capture_output=True, text=True
+    )
+    assert done.stdout.split() == ["float64", "float32"], done.stderr
+
+
+def test_a_tensorflow_that_is_not_installed_is_one_line() -> None:
+    script = (
+        "from importlib.machinery import PathFinder as found; find = found.find_spec\n"
+        "found.find_spec = lambda name, *a: None if name == 'tensorflow' else find(name, *a)\n"
+        "from fluffle.schemas import UserError\n"
+        "from fluffle.worker.engines.runtime import configure\n"
+        "configure(1)\n"
+        "from importlib.util import find_spec; print(find_spec('tensorflow'))\n"
+        "for kind in (UserError, ImportError):\n"
+        "    try: import tensorflow\n"
+        "    except kind as error: print(error)\n"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    # A package that only asks whether TensorFlow is installed gets an answer
+    asked, first, second = done.stdout.splitlines()
+    assert asked == "None"
+    assert first == second
+    assert first.startswith("training needs tensorflow, which is not installed: pip install")
+
+
+def test_jax_is_not_imported_with_tensorflow_and_can_still_be() -> None:
+    pytest.importorskip("jax", reason="the extra jax is not installed")
+    done = run(
+        "from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "import sys, tensorflow, keras; print('jax' in sys.modules)\n"
+        "import jax; print(int(jax.numpy.ones(2).sum()))"
+    )
+    assert done.stdout.split() == ["False", "2"], done.stderr

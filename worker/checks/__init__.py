@@ -1,0 +1,1 @@
+"""Checks a task before a run: refuses what cannot train, and warns about likely mistakes."""

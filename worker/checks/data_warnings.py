@@ -1,0 +1,324 @@
+"""Warns before a run if the examples are probably not what the user means, although a model can be
+trained on them. For example, only the training inputs were scaled.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.base.sizes import MB
+from fluffle.worker.aliases import Nested
+from fluffle.worker.checks.labels import is_of_numbers, kind_of, last_layer
+from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.tasks.clone import batch_of
+from fluffle.worker.tasks.losses import loss_of
+from fluffle.worker.tasks.structure import are_measured, is_structured, labels_of
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.tasks.weighting import weights_of
+
+if TYPE_CHECKING:
+    import keras
+
+#: The largest number of examples to look at.
+_SAMPLE = 1000
+#: If an example has more values than this, only about this number of its values is compared.
+_VALUES = 256
+#: There is a warning if the inputs of one part are this many times as large as those of the other.
+_LARGER = 20
+#: Data sorted by class cause a warning only if classes have this many examples on average.
+_MANY = 5
+#: Fluffle looks for test examples in the training data only if there are at most this many training
+#: examples, and if all examples together have at most this number of bytes. More would take seconds
+#: and much memory.
+_SEARCHED, _SEARCHED_BYTES = 10**6, 800 * MB
+#: The share of test examples that may also be training examples.
+_SHARED = 0.1
+#: The limit up to which float32 can represent all whole numbers exactly.
+_EXACT = 2**24
+#: The number of examples for which the model's outputs are looked at.
+_TRIED = 32
+#: The largest rounding error of a probability, and of a target that was scaled.
+_ROUNDED, _ROUNDED_TARGET = 0.01, 1e-6
+#: The outputs that activations can give.
+_REACHED = {
+    **dict.fromkeys(("sigmoid", "hard_sigmoid", "softmax"), (0, 1)),
+    **dict.fromkeys(("tanh", "softsign"), (-1, 1)),
+    **dict.fromkeys(("relu", "softplus", "exponential"), (0, np.inf)),
+}
+
+
+def doubt(task: Task, model: keras.Model, has_test: bool = True) -> None:
+    """Log a warning for each doubt about the examples of this task.
+
+    has_test: whether this process has the test examples, too. A site may have only training
+    examples.
+    """
+    if isinstance(task, StreamedTask):
+        return
+    try:
+        _look_at_examples(task, model, has_test)
+    except Exception:  # the task can be trained, so no error here may end the run
+        log.debug("looking for doubts about the examples failed", exc_info=True)
+
+
+def _look_at_examples(task: Task, model: keras.Model, has_test: bool) -> None:
+    is_divided = task.partition.kind == "contiguous" and task.clients > 1
+    # In a script, ``fl.run`` gives this warning.
+    if is_divided and not hasattr(task, "is_natural") and task.owners() is not None:
+        log.warning("owners() has no effect. To use it, set partition.kind = 'natural'")
+    of_training = examples_of(task, "dataset")
+    weights = weights_of(task, of_training)
+    if weights is not None and not weights.any():
+        log.warning("all examples of dataset() have the weight 0, so there is nothing to learn")
+    x, y = map(_numbers_of, of_training)
+    pair = examples_of(task, "test") if has_test else (None, None)
+    test_x, test_y = map(_numbers_of, pair)
+    if y is not None:
+        _look_at_targets(task, model, y)
+        _look_at_metrics(task, model, y)
+        _look_at_order(task, y)
+    if y is not None and test_y is not None:
+        kind = kind_of(loss_of(task, model))
+        if kind.endswith("crossentropy"):
+            _compare_classes(y, test_y)
+        elif is_of_numbers(kind):
+            _compare_sizes("targets", y, test_y)
+    if x is None:
+        return
+    if test_x is not None:
+        _compare_sizes("inputs", x, test_x)
+        _find_shared((x, y), (test_x, test_y))
+    count = batch_of(model) or _TRIED
+    _look_at_layers(task, model, _some(x, count)[:count])
+
+
+def _numbers_of(part: Nested) -> NDArray[Any] | None:
+    """Returns these inputs or targets if they are one array of numbers, otherwise None."""
+    if part is None or is_structured(part):
+        return None
+    array = np.asarray(part)
+    return array if array.dtype.kind in "biuf" else None
+
+
+def _some(x: NDArray[Any], count: int = _SAMPLE) -> NDArray[Any]:
+    """Returns some examples, evenly spread over the data: at least ``count``, but fewer than
+    2 * ``count``. If there are fewer than ``count`` examples, returns all.
+    """
+    return x[:: max(1, len(x) // count)]
+
+
+def _look_at_targets(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
+    kind = kind_of(loss_of(task, model))
+    is_same = len(y) > 1 and (y == y[0]).all()
+    # Other sites may have other targets. A loss of numbers, or a user's own loss, may need no
+    # targets. Then each example has the target 0.
+    if task.clients and is_same and kind.endswith("crossentropy"):
+        log.warning("all examples of dataset() have the same target, so there is nothing to learn")
+        return
+    layer = last_layer(model)
+    name = getattr(getattr(layer, "activation", None), "__name__", "")
+    least, most = _REACHED.get(name, (-np.inf, np.inf))
+    is_one_hot = kind.startswith("categorical_") and y.ndim > 1
+    if is_one_hot and (y.sum(axis=-1) > 1 + _ROUNDED).any():
+        log.warning(
+            f"dataset() has examples with several classes, but {kind} takes one class for each "
+            "example. To learn each class on its own, give the last layer activation='sigmoid', "
+            'and set loss = "binary_crossentropy"'
+        )
+    is_outside = y.min() < least - _ROUNDED_TARGET or y.max() > most + _ROUNDED_TARGET
+    if is_of_numbers(kind) and is_outside:
+        log.warning(
+            f"the targets of dataset() are {y.min():g} to {y.max():g}, but the last layer, "
+            f"{layer.name}, has activation='{name}', which gives only {least} to {most}. Remove "
+            "the activation, or scale the targets"
+        )
+
+
+def _look_at_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
+    """Warn if Keras would compute an accuracy wrongly, because this kind of accuracy does not fit
+    the labels or the outputs.
+    """
+    shape, loss = getattr(model, "output_shape", None), loss_of(task, model)
+    if not isinstance(shape, tuple) or not kind_of(loss).endswith("crossentropy"):
+        return
+    is_one = shape[-1] == 1
+    is_of_logits = is_one and getattr(loss, "from_logits", False)
+    has_numbers = y.ndim < len(shape) or y.shape[-1] == 1
+    wrong = {
+        "accuracy": "takes outputs that are classes",
+        "categorical_accuracy": "takes one-hot labels" * (has_numbers and not is_one),
+        "sparse_categorical_accuracy": "takes one output for each class" * is_one,
+        "binary_accuracy": "takes one output" * (not is_one and kind_of(loss)[:3] == "cat"),
+    }
+    for metric in [one for group in model.metrics for one in getattr(group, "metrics", [group])]:
+        name = kind_of(getattr(metric, "_fn", None))
+        if why := wrong.get(name, ""):
+            log.warning(f"the metric {metric.name} {why}. Write 'accuracy' instead")
+        elif name == "binary_accuracy" and is_of_logits and metric.get_config().get("threshold"):
+            log.warning(
+                f"the metric {metric.name} compares outputs with 0.5, but the outputs are logits. "
+                "Write keras.metrics.BinaryAccuracy(threshold=0.0, name='accuracy')"
+            )
+
+
+def _look_at_order(task: Task, y: NDArray[Any]) -> None:
+    """Warn if the data are sorted by class, and each client gets consecutive examples."""
+    labels = labels_of(y)
+    if task.partition.kind != "contiguous" or task.clients < 2 or labels is None:
+        return
+    classes, changes = len(np.unique(labels)), np.count_nonzero(labels[1:] != labels[:-1])
+    if changes == classes - 1 > 0 and len(labels) >= _MANY * classes:
+        log.warning(
+            "the examples of dataset() are sorted by class, so with partition.kind = 'contiguous' "
+            "each client has only some of the classes. To mix the examples, set partition.kind = "
+            "'iid'"
+        )
+
+
+def _compare_classes(y: NDArray[Any], of_test: NDArray[Any]) -> None:
+    """Warn if a class occurs only in the test examples."""
+    labels, others = labels_of(y), labels_of(of_test)
+    if labels is None or others is None or are_measured(labels) or are_measured(others):
+        return
+    known, counts = np.unique(labels, return_counts=True)
+    if counts.min() == 1:  # with such rare classes, as in texts, some are missing by chance
+        return
+    if len(new := np.setdiff1d(others, known)):
+        log.warning(
+            f"test() has examples with the label {new[0]}, but dataset() has none, so the model "
+            "cannot learn this class"
+        )
+
+
+def _compare_sizes(what: str, of_training: NDArray[Any], of_test: NDArray[Any]) -> None:
+    """Warn if only the training examples or only the test examples were scaled."""
+    sizes = {"dataset()": _size_of(of_training), "test()": _size_of(of_test)}
+    small, large = sorted(sizes, key=sizes.__getitem__)
+    if sizes[small] and sizes[large] > _LARGER * sizes[small]:
+        log.warning(
+            f"the {what} of {large} are about {sizes[large] / sizes[small]:,.0f} times as large as "
+            f"the {what} of {small}. Scale both in the same way"
+        )
+
+
+def _size_of(x: NDArray[Any]) -> float:
+    """Returns the mean size of some values. Whole examples could need much memory."""
+    step = x[0].size // _VALUES | 1  # an odd step does not stay in one column of a picture
+    some = [np.abs(np.ravel(one)[::step], dtype=np.float64) for one in _some(x)]
+    return float(np.nanmean(some))
+
+
+def _find_shared(
+    of_training: tuple[NDArray[Any], NDArray[Any] | None],
+    of_test: tuple[NDArray[Any], NDArray[Any] | None],
+) -> None:
+    """Warn if many test examples are also training examples. The more duplicates the training data
+    has, the more shared examples are allowed.
+    """
+    (x, y), (test_x, test_y) = of_training, of_test
+    if x.shape[1:] != test_x.shape[1:] or len(x) > _SEARCHED:
+        return
+    if x.nbytes + test_x.nbytes > _SEARCHED_BYTES:
+        return
+    known, found = _digests(x), _digests(_some(test_x).astype(x.dtype, copy=False))
+    # The same inputs may have other targets in the test, such as ratings that were held out.
+    if y is not None and test_y is not None and y.shape[1:] == test_y.shape[1:]:
+        known = [*zip(known, _digests(y), strict=True)]
+        targets = _digests(_some(test_y).astype(y.dtype, copy=False))
+        found = [*zip(found, targets, strict=True)]
+    different = {*known}
+    shared = sum(one in different for one in found) / len(found)
+    if shared > _SHARED + 2 * (1 - len(different) / len(known)):
+        log.warning(
+            f"{shared:.0%} of the examples of test() are also in dataset(), so the test does not "
+            "show how well the model does on new examples"
+        )
+
+
+def _digests(x: NDArray[Any]) -> list[Any]:
+    """Returns a number for each example. Equal examples have the same number."""
+    values = x.reshape(len(x), -1)
+    return [hash(row.tobytes()) for row in values[:, :: max(1, values.shape[1] // _VALUES)]]
+
+
+def _look_at_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
+    """Warn if the inputs are scaled twice, or if their channels are not where the model expects
+    them. Also warn if the loss needs probabilities, but the outputs are other numbers.
+    """
+    import keras
+
+    given = task.preprocess(keras.ops.convert_to_tensor(x))
+    if not hasattr(given, "shape"):  # preprocess() has made several inputs
+        return
+    taken, layers = keras.ops.convert_to_numpy(given), model._flatten_layers()
+    alone = keras.ops.convert_to_numpy(task.preprocess(keras.ops.convert_to_tensor(x[:1])))
+    if not np.allclose(alone, taken[:1], rtol=0.01, atol=1e-3, equal_nan=True):
+        log.warning(
+            "preprocess() returns different values for the same example in different batches, so "
+            "the results depend on the batches. Use fixed numbers, and put random changes into "
+            "layers"
+        )
+    scaling = [one for one in layers if isinstance(one, keras.layers.Rescaling)]
+    # A layer with a large scale may first undo the scaling of the inputs.
+    is_undone = any(np.max(one.scale) > _LARGER for one in scaling)
+    if 0 < np.nanmax(np.abs(taken)) <= 1 and not is_undone:
+        for layer in scaling:
+            if np.max(layer.scale) * _LARGER < 1:
+                log.warning(
+                    f"the layer {layer.name} multiplies the inputs by {np.max(layer.scale):.3g}, "
+                    "but they are already between -1 and 1. Remove the layer, or do not scale the "
+                    "inputs"
+                )
+    for layer in layers:
+        if (
+            isinstance(layer, keras.layers.Conv2D)
+            and layer.data_format == "channels_last"
+            # Layers inside a user's own layer or model have no input.
+            and getattr(getattr(layer, "input", None), "shape", (0, None))[1:] == taken.shape[1:]
+            and _is_turned(taken.shape)
+        ):
+            log.warning(
+                f"the layer {layer.name} gets inputs of shape {taken.shape[1:]}, but expects the "
+                "channels last. Use np.moveaxis(x, 1, -1)"
+            )
+    _look_at_precision(model, taken)
+    loss = loss_of(task, model)
+    takes_other = getattr(loss, "from_logits", False) or not kind_of(loss).endswith("crossentropy")
+    if takes_other or hasattr(last_layer(model), "activation"):  # ``advise`` looks at activations
+        return
+    outputs = model(given)
+    if hasattr(outputs, "shape"):
+        outputs = keras.ops.convert_to_numpy(outputs)
+        if outputs.min() < 0 or outputs.max() > 1 + _ROUNDED:
+            log.warning(
+                f"the model's outputs are {outputs.min():.3g} to {outputs.max():.3g}, but the loss "
+                "takes probabilities. End the model with a softmax or sigmoid, or give the loss "
+                "from_logits=True"
+            )
+
+
+def _look_at_precision(model: keras.Model, x: NDArray[Any]) -> None:
+    """Warn if the model rounds large whole numbers, such as times in seconds."""
+    inputs: Any = getattr(model, "inputs", None) or ()
+    if len(inputs) != 1 or "float" not in inputs[0].dtype or x.dtype.itemsize < 8:
+        return
+    large = np.unique(x[(np.abs(x) >= _EXACT) & (x % 1 == 0)])
+    with np.errstate(over="ignore"):
+        rounded = large.astype(np.float32).astype(np.float64)
+    # Rounding does no harm as long as different numbers stay different.
+    if len(np.unique(rounded)) < len(large):
+        wrong = int(np.argmax(rounded != large))
+        log.warning(
+            f"the inputs have whole numbers such as {large[wrong]:.0f}, which the model rounds "
+            f"to {rounded[wrong]:.0f}. If the difference matters, subtract "
+            "the same constant from all inputs"
+        )
+
+
+def _is_turned(shape: tuple[int, ...]) -> bool:
+    """Returns whether pictures of this shape have their channels before their height and width."""
+    _, channels, height, width = shape
+    return channels in (1, 3, 4) and min(height, width) > 4

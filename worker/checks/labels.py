@@ -1,0 +1,215 @@
+"""Checks before a run whether the examples fit the model and its loss.
+
+Keras reports many mistakes in examples late or in unclear words, and some mistakes not at all.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.base.errors import printable
+from fluffle.schemas import UserError
+from fluffle.worker.aliases import LossOrMetric
+from fluffle.worker.checks.missing_values import example_with, pieces
+from fluffle.worker.tasks.losses import loss_of
+from fluffle.worker.tasks.structure import is_structured, named_leaves
+from fluffle.worker.tasks.task import Examples, Task
+
+if TYPE_CHECKING:
+    import keras
+
+
+#: Names of losses that compare each output with a number.
+_OF_NUMBERS = re.compile(r"mean_|m[as]p?e$|msle$|huber|log_?cosh|poisson")
+#: The largest rounding error of a target that was scaled to the range 0 to 1.
+_ROUNDED = 1e-6
+
+
+def check_arrays(part: str, examples: Examples) -> None:
+    """Check that all arrays have the same number of examples, and at least one example. Also check
+    that the labels are not words. Raises: UserError.
+    """
+    counts = {}
+    for name, array in (*named_leaves(examples.x, "x"), *named_leaves(examples.y, "y")):
+        if getattr(array, "shape", None) == ():
+            raise UserError(f"{part}(): {name} is one number, not an array of examples")
+        counts[name] = len(array)
+    first, *_ = counts.values()
+    for name, count in counts.items():
+        if count != first:
+            raise UserError(f"{part}(): {first} examples in x, but {count} in {name}")
+    if not first:
+        raise UserError(f"{part}() returned no examples")
+    for name, array in named_leaves(examples.y, "y"):
+        labels = np.asarray(array[:1]).reshape(-1)
+        if len(labels) and isinstance(labels[0], str | bytes):
+            said = printable(str(labels[0]), 40)
+            raise UserError(
+                f"{part}(): {name} is text ('{said}'), but a loss needs numbers. Give the "
+                "classes the same numbers at every client, from 0 on, for example with "
+                "np.searchsorted(['cat', 'cow', 'dog'], labels)."
+            )
+
+
+def check_outputs(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
+    """Check that each output with a loss has a target. Raises: UserError."""
+    outputs, targets = getattr(model, "outputs", None) or (), len([*named_leaves(examples.y, "y")])
+    if len(outputs) > 1 and targets not in (len(outputs), _losses(loss_of(task, model))):
+        raise UserError(
+            f"{part}(): the model has {len(outputs)} outputs, but y has {targets}. Return one "
+            "array for each output, in a list, tuple or dict like the model's."
+        )
+
+
+def _losses(loss: LossOrMetric) -> int | None:
+    """If the outputs have their own losses, returns how many have one. The others need no y."""
+    if isinstance(loss, Mapping):
+        loss = [*loss.values()]
+    return sum(one is not None for one in loss) if isinstance(loss, list | tuple) else None
+
+
+def check_last_layer(model: keras.Model) -> None:
+    """Check that the last layer can give different outputs. Raises: UserError."""
+    import keras
+
+    layer = last_layer(model)
+    is_softmax = getattr(layer, "activation", None) is keras.activations.softmax
+    if isinstance(layer, keras.layers.Softmax):
+        is_softmax = layer.axis in (-1, len(model.output_shape) - 1)
+    if is_softmax and model.output_shape[-1] == 1:
+        raise UserError(
+            f"the last layer, {layer.name}, has one output with a softmax, which is always 1. "
+            "For two classes, set activation='sigmoid' and loss = \"binary_crossentropy\", or "
+            "give the layer one output for each class."
+        )
+
+
+def last_layer(model: keras.Model) -> Any:
+    """Returns the layer whose output is the model's only output. Returns None if there is no such
+    layer.
+    """
+    import keras
+
+    layer: Any = model
+    while isinstance(layer, keras.Model):
+        outputs: Any = getattr(layer, "outputs", None) or ()
+        if len(outputs) != 1:
+            return None
+        layer = outputs[0]._keras_history.operation
+    return layer
+
+
+def check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
+    """Check that the inputs of each Embedding layer are numbers that the layer accepts. Raises:
+    UserError. If an Embedding layer gets a number outside its range, TensorFlow reports the error
+    late, and on a GPU not at all. On JAX, the loss becomes NaN instead.
+    """
+    import keras
+
+    inputs: Any = getattr(model, "inputs", None) or ()
+    if (
+        len(inputs) != 1
+        or is_structured(examples.x)
+        or type(task).preprocess is not Task.preprocess
+    ):
+        return
+    for layer in model.layers:
+        if not isinstance(layer, keras.layers.Embedding) or layer.input is not inputs[0]:
+            continue
+        for start, tokens in pieces(examples.x):
+            wrong = np.argwhere(~((tokens >= 0) & (tokens < layer.input_dim)))
+            if len(wrong):
+                place, token = int(wrong[0][0]), tokens[tuple(wrong[0])]
+                found = example_with(task, part, start + place, f"the number {token}")
+                raise UserError(
+                    f"{found}, but the layer {layer.name} takes numbers from 0 to "
+                    f"{layer.input_dim - 1}. Set its input_dim to the largest number in the "
+                    "examples plus 1."
+                )
+
+
+def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
+    """Check that the loss accepts the labels. Raises: UserError."""
+    loss, shape = loss_of(task, model), getattr(model, "output_shape", None)
+    if is_structured(examples.y) or not isinstance(shape, tuple):
+        return
+    kind, classes, y = kind_of(loss), shape[-1], np.asarray(examples.y)
+    if not isinstance(classes, int) or y.dtype.kind not in "iuf":
+        return
+    if kind.startswith("binary_"):
+        is_wrong = (y < -_ROUNDED) | (y > 1 + _ROUNDED)
+        if part == "test":  # scaling as in training may give fractions outside 0 to 1
+            is_wrong &= y % 1 == 0
+        if len(wrong := np.argwhere(is_wrong)):
+            raise UserError(
+                f"{_label(task, part, y, wrong[0])}, but {kind} takes labels from 0 to 1. If there "
+                "are more than two classes, give the last layer one output for each class and "
+                "activation='softmax', and set loss = \"sparse_categorical_crossentropy\"."
+            )
+    elif kind.startswith("categorical_"):
+        is_one = y.ndim < len(shape) or y.shape[-1] == 1
+        if classes > 1 and is_one and not (y % 1).any():
+            raise UserError(
+                f"{part}(): y has class numbers, but the loss takes one-hot labels. Set loss = "
+                '"sparse_categorical_crossentropy".'
+            )
+    elif kind == "sparse_categorical_crossentropy" and getattr(loss, "ignore_class", None) is None:
+        if y.ndim == len(shape) and y.shape[-1] == classes > 1:
+            raise UserError(
+                f"{part}(): y is one-hot, but the loss takes class numbers. Set loss = "
+                '"categorical_crossentropy".'
+            )
+        if len(wrong := np.argwhere(~((y >= 0) & (y < classes) & (y % 1 == 0)))):
+            raise UserError(
+                f"{_label(task, part, y, wrong[0])}, but {_taken(classes)}. {_remedy(y, classes)}"
+            )
+    elif is_of_numbers(kind) and y.ndim in (len(shape) - 1, len(shape)):
+        numbers = y.shape[-1] if y.ndim == len(shape) else 1
+        if numbers != classes:  # Keras would compare each output with each number
+            raise UserError(
+                f"{part}(): each example has a target of size {numbers}, but the last layer has an "
+                f"output of size {classes}. Give the layer units={numbers}"
+                + ', or set loss = "sparse_categorical_crossentropy" if y has class numbers.'
+                * (numbers == 1 and not (y % 1).any())
+            )
+
+
+def _taken(classes: int) -> str:
+    if classes == 1:
+        return "the model has one output, and the loss takes class numbers"
+    return f"the model has {classes} outputs, so labels must be 0 to {classes - 1}"
+
+
+def _remedy(y: NDArray[Any], classes: int) -> str:
+    """Returns advice for labels that ``sparse_categorical_crossentropy`` does not accept."""
+    if y.dtype.kind == "f" and (y % 1 != 0).any():
+        return 'To learn numbers instead of classes, set loss = "mean_squared_error".'
+    if classes == 1 and np.isin(y, (0, 1)).all():
+        return 'If the last layer has a sigmoid, set loss = "binary_crossentropy".'
+    return "Number the classes from 0, or give the last layer one output for each class."
+
+
+def is_of_numbers(kind: str) -> bool:
+    """Returns whether the loss with this name compares each output with a number."""
+    return _OF_NUMBERS.match(kind) is not None
+
+
+def kind_of(loss: LossOrMetric) -> str:
+    """Returns the name of the Keras function for a loss or a metric, such as
+    ``binary_crossentropy``. ``loss`` is a name, a function or an object.
+
+    Returns "" for a user's own loss, because its name does not say which examples it takes.
+    """
+    if not isinstance(loss, str) and getattr(loss, "__module__", "").partition(".")[0] != "keras":
+        return ""
+    name = loss if isinstance(loss, str) else getattr(loss, "__name__", type(loss).__name__)
+    return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
+
+
+def _label(task: Task, part: str, y: NDArray[Any], place: NDArray[Any]) -> str:
+    return example_with(task, part, int(place[0]), f"the label {y[tuple(place)]}")

@@ -1,0 +1,1 @@
+"""Engines train clients. This package also chooses and sets up the engine of a process."""

@@ -1,0 +1,382 @@
+"""The compiled program of the JAX engine. ``scan`` runs the steps of a training, and ``vmap`` runs
+several clients together.
+
+Keras models are called without state. Weights, statistics, seeds of dropout, the optimizer's
+slots and the metrics are passed from step to step as values. The device has only one copy of the
+examples, and each step selects its examples. Weights are float32 on the device, which is JAX's
+default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from operator import itemgetter
+from typing import Any, NamedTuple, TypeVar
+
+import jax
+import jax.numpy as jnp
+import keras
+import numpy as np
+
+from fluffle.schemas.training import TrainingTable
+from fluffle.worker.engines.jax.convolutions import rewritten
+from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer, repeated
+from fluffle.worker.engines.jax.layout import Layout, Shape
+from fluffle.worker.engines.jax.support import convolves_on_cpu, steps_plainly
+from fluffle.worker.tasks.structure import mapped
+from fluffle.worker.tasks.weighting import along
+from fluffle.worker.training.algorithms import registry as algorithms
+from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
+from fluffle.worker.training.keras_optimizers import build, of_keras
+from fluffle.worker.training.phases import Stage
+
+C = TypeVar("C")
+Values = list[Any]
+
+
+class Taken(NamedTuple):
+    """The examples that one step takes."""
+
+    #: All examples: (x, y, their weights or None).
+    data: Any
+    indices: Any
+    #: Which of the indices count, or None if all do.
+    mask: Any
+    #: The number of indices that count.
+    count: Any
+
+
+class Program:
+    """The training, gradient and evaluation of one Keras model as functions for JAX, which
+    compiles them. In these functions, ``layout`` is a ``Layout``, and ``data`` are the examples
+    (x, y, their weights or None), which all lanes share.
+    """
+
+    def __init__(
+        self,
+        model: keras.Model,
+        parameters: Sequence[Any],
+        others: Sequence[Any],
+        preprocess: Callable[[Any], Any],
+        table: TrainingTable,
+        algorithm: Algorithm,
+        stages: Sequence[Stage],
+    ) -> None:
+        """parameters: the trained variables.
+        others: all other variables that the model reads or changes.
+        stages: the stages of a turn, in order.
+        """
+        self._model = model
+        self._parameters, self._others = list(parameters), list(others)
+        self._preprocess = preprocess
+        self._algorithm = algorithm
+        self._stages = stages
+        self._optimizer = optimizer = of_keras(table)
+        #: For each of the optimizer's variables that starts as a copy of a parameter, the position
+        #: of this parameter.
+        self._copies = build(optimizer, self._parameters)
+        self._alone = convolves_on_cpu(model)
+        self._plain = steps_plainly(table, algorithm, model)
+        self._metrics = list(model.metrics_variables)
+        model.reset_metrics()
+        self._zero = [jnp.asarray(v.value) for v in self._metrics]
+        #: The optimizer's initial state, for clients without a kept state.
+        self.slots = [np.asarray(v.value) for v in optimizer.variables]
+        rate = optimizer._learning_rate
+        self._rate = next((i for i, v in enumerate(optimizer.variables) if v is rate), None)
+
+    def training(self, shape: Shape, shared: bool) -> Callable[..., Any]:
+        """Returns a function of (weights, others, slots, layout, rates, given, data).
+
+        The returned function gives (weights, others, slots, metrics) after the training.
+        weights: the initial weights. If ``shared`` is true, all lanes have the same initial
+        weights.
+        slots: the optimizer's kept state, or nothing.
+        given: what the algorithm's method ``before`` returned.
+        All inputs except ``data`` and shared weights have an axis of lanes.
+        """
+
+        def one(
+            base: Values,
+            others: Values,
+            slots: Values,
+            layout: Layout,
+            rates: Any,
+            given: Mapping[str, Values],
+            data: Any,
+        ) -> Any:
+            last = jnp.arange(shape.epochs) == shape.epochs - 1
+            began = list(slots or map(jnp.asarray, self.slots))
+            for place, weight in self._copies.items():
+                began[place] = base[weight]
+            carry = Carry(list(base), others, list(self._zero), jnp.zeros(()), began)
+
+            def epoch(carry: Carry, xs: Any, stage: Stage) -> Carry:
+                layout, rates, measured = xs
+                step = partial(self._step, stage, (base, given), measured)
+
+                def row(carry: Carry, xs: Row) -> Carry:
+                    indices, count, rate = xs
+                    return step(carry, _row(shape, data, indices, count), rate)
+
+                if shape.rows:
+                    rows = Row(layout.indices, layout.counts, rates[: shape.rows])
+                    found = self._in_blocks(shape, data, measured, carry, rows)
+                    carry = found or repeated(row, carry, rows, _filled(shape, layout.counts))
+                if shape.rest:
+                    carry = step(carry, Taken(data, layout.rest, None, shape.rest), rates[-1])
+                return carry
+
+            start, xs = 0, (layout, rates, last)
+            for stage in self._stages:
+                end = shape.epochs if stage is self._stages[-1] else start + stage.epochs
+                part = slice(start, end)
+                mine = xs if end - start == shape.epochs else jax.tree.map(itemgetter(part), xs)
+                before, start = carry, end
+                carry = repeated(partial(epoch, stage=stage), carry, mine)
+                carry = self._held(stage, before, carry)
+            weights = self._finished(carry.weights, carry.slots)
+            found = self._results(carry.metrics, carry.loss / _examples(shape, layout))
+            return weights, carry.others, carry.slots if slots else [], found
+
+        return self._by_lane(one, (None if shared else 0, 0, 0, 0, 0, 0, None))
+
+    def gradient(self, shape: Shape) -> Callable[..., Any]:
+        """Returns a function of (weights, others, layout, data).
+
+        The returned function gives the gradient of the mean loss over all examples. It computes
+        this gradient in batches, with the layers in training mode. Lanes share weights and data.
+        The other inputs have an axis of lanes.
+        """
+
+        def one(weights: Values, others: Values, layout: Layout, data: Any) -> Any:
+            def step(carry: Any, taken: Taken) -> Any:
+                others, sums = carry
+                (_, (others, _)), gradients = jax.value_and_grad(self._forward, has_aux=True)(
+                    weights, others, self._zero, taken, training=True
+                )
+                sums = [total + g * taken.count for total, g in zip(sums, gradients, strict=True)]
+                return others, sums
+
+            start = (others, [jnp.zeros_like(w) for w in weights])
+            _, sums = _over_rows(shape, step, start, layout, data)
+            total = _examples(shape, layout)
+            return [gradient / total for gradient in sums]
+
+        return self._by_lane(one, (None, 0, 0, None))
+
+    def _by_lane(self, one: Callable[..., Any], axes: Sequence[int | None]) -> Callable[..., Any]:
+        """Returns a function that calls ``one`` for all lanes together.
+
+        axes: for each input, 0 if the input has a value for each lane, and None if all lanes share
+        it.
+        """
+        if not self._alone:
+            return jax.jit(jax.vmap(one, in_axes=tuple(axes)))
+
+        def only(*inputs: Any) -> Any:
+            pairs = zip(inputs, axes, strict=True)
+            found = one(
+                *(a if axis is None else jax.tree.map(itemgetter(0), a) for a, axis in pairs)
+            )
+            return jax.tree.map(lambda a: a[None], found)
+
+        return jax.jit(only)
+
+    def evaluation(self, shape: Shape) -> Callable[..., Any]:
+        """Returns a function of (weights, others, layout, data) that returns the metrics."""
+
+        def measure(weights: Values, others: Values, layout: Layout, data: Any) -> Any:
+            def step(carry: Any, taken: Taken) -> Any:
+                metrics, total = carry
+                loss, (_, metrics) = self._forward(weights, others, metrics, taken, training=False)
+                return metrics, total + loss * taken.count
+
+            start = (list(self._zero), jnp.zeros(()))
+            metrics, loss = _over_rows(shape, step, start, layout, data)
+            return self._results(metrics, loss / _examples(shape, layout))
+
+        return jax.jit(measure)
+
+    def _in_blocks(
+        self, shape: Shape, data: Any, measured: Any, carry: Carry, rows: Row
+    ) -> Carry | None:
+        """Run the steps of an epoch in blocks, with ``first_layer``. Returns the new carry, or None
+        if the model has no suitable first layer.
+        """
+        if not self._plain:
+            return None
+
+        def loss(weights: Values, state: Any, taken: Any) -> Any:
+            others, metrics = state
+            return self._loss(True, None, weights, others, metrics, taken)
+
+        batch_of = partial(_row, shape, data)
+        first = batch_of(rows.indices[0], rows.counts[0])
+        layer = first_layer(loss, carry.weights, (carry.others, carry.metrics), first, shape)
+        return None if layer is None else layer.train(carry, rows, shape, batch_of, measured)
+
+    def _held(self, stage: Stage, before: Carry, after: Carry) -> Carry:
+        """Returns the values in ``after``. But if this stage does not train a weight, the weight
+        keeps its value from ``before``. Statistics always change.
+        """
+        if not stage.still:
+            return after
+        cut = len(self._parameters)
+        pairs = enumerate(zip(before.weights, after.weights, strict=True))
+        weights = [old if i in stage.still else new for i, (old, new) in pairs]
+        pairs = enumerate(zip(before.others, after.others, strict=True), cut)
+        others = [old if i in stage.still else new for i, (old, new) in pairs]
+        return after._replace(weights=weights, others=others)
+
+    def _finished(self, weights: Values, slots: Sequence[Any]) -> Values:
+        """Returns the weights at the end of a training. If the optimizer uses EMA, returns the
+        averaged weights.
+        """
+        if not self._optimizer.use_ema:
+            return weights
+        held = [*zip(self._parameters, weights, strict=True)]
+        held += zip(self._optimizer.variables, slots, strict=True)
+        with keras.StatelessScope(state_mapping=held) as scope:
+            self._optimizer.finalize_variable_values(self._parameters)
+        return [scope.get_current_value(v) for v in self._parameters]
+
+    def _step(
+        self, stage: Stage, asked: Any, measured: Any, carry: Carry, taken: Taken, rate: Any
+    ) -> Carry:
+        """Run one step of the optimizer. Only the metrics of the last epoch are used.
+
+        asked: as in ``_loss``.
+        """
+        (loss, (others, new)), found = jax.value_and_grad(self._forward, has_aux=True)(
+            carry.weights, carry.others, carry.metrics, taken, training=True, asked=asked
+        )
+        gradients: Sequence[Any] = [None if i in stage.still else g for i, g in enumerate(found)]
+        context = self._context(taken.mask, *asked)
+        held = [*zip(self._parameters, carry.weights, strict=True)]
+        with keras.StatelessScope(state_mapping=held):
+            gradients = self._trying(lambda: self._algorithm.gradients(gradients, context))
+        slots = [*carry.slots]
+        if self._rate is not None:
+            slots[self._rate] = rate
+        with stage.untrained_have_no_gradient():
+            weights, slots = self._optimizer.stateless_apply(slots, gradients, carry.weights)
+        metrics = [jnp.where(measured, a, b) for a, b in zip(new, carry.metrics, strict=True)]
+        total = carry.loss + jnp.where(measured, loss * taken.count, 0.0)
+        return Carry(list(weights), others, metrics, total, list(slots))
+
+    def _forward(self, *inputs: Any, training: bool, asked: Any = None) -> Any:
+        """Returns the result of ``_loss``, in the form that is fastest on this device."""
+        loss: Callable[..., Any] = partial(self._loss, training)
+        if jax.default_backend() == "cpu":
+            loss = rewritten(loss)
+        return loss(asked, *inputs)
+
+    def _loss(
+        self,
+        training: bool,
+        asked: Any,
+        weights: Values,
+        others: Values,
+        metrics: Values,
+        taken: Taken,
+    ) -> Any:
+        """Returns the loss of a batch, and the new values of (others, metrics).
+
+        asked: the initial weights and ``given``, for the algorithm's loss. If it is None, the
+        task's loss is used.
+        """
+        (x, y, weight), indices, mask, count = taken
+        x, y = (mapped(lambda array: array[indices], part) for part in (x, y))
+        of_loss = weight[indices] if training and weight is not None else None
+        if mask is not None:
+            # Keras divides the loss by the number of all examples, including masked examples. So
+            # masked examples get weight 0, and all other examples get a weight above 1.
+            scale = mask * (mask.shape[0] / jnp.maximum(count, 1)).astype(jnp.float32)
+            of_loss = scale if of_loss is None else of_loss * scale
+        held = [*zip(self._parameters, weights, strict=True)]
+        held += zip(self._others, others, strict=True)
+        held += zip(self._metrics, metrics, strict=True)
+        self._model._clear_losses()  # remove losses of an earlier trace
+        # Without collect_losses, Keras would drop the losses that layers add, such as losses from
+        # add_loss() and from activity regularizers.
+        with keras.StatelessScope(state_mapping=held, collect_losses=True) as scope:
+            base, given = asked or ([], {})
+            context = self._context(mask, base, given, training)
+            batch = Batch(x, y, of_loss)
+            loss = (
+                context.task_loss(batch)
+                if asked is None
+                else self._trying(lambda: self._algorithm.loss(self._model, batch, context))
+            )
+        after = [scope.get_current_value(v) for v in self._others]
+        counted = [scope.get_current_value(v) for v in self._metrics]
+        return jnp.asarray(loss, jnp.float32), (after, counted)
+
+    def _context(
+        self, mask: Any, base: Values, given: Mapping[str, Values], training: bool = True
+    ) -> Context:
+        """Returns the context for computing with a batch. The caller uses it inside a scope that
+        has the lane's values.
+        """
+        counts = None if mask is None else mask.astype(jnp.float32)
+
+        def loss_of(batch: Batch, predicted: Any) -> Any:
+            x, y, weight = batch
+            of_steps = along(weight, predicted)
+            loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)
+            self._model.compute_metrics(x, y, predicted, along(counts, predicted))
+            return loss
+
+        return Context(
+            self._parameters,
+            loss_of,
+            predict=lambda batch: self._model(self._preprocess(batch.x), training=training),
+            preprocess=self._preprocess,
+            base_of=lambda: base,
+            given=lambda name: given[name],
+        )
+
+    def _trying(self, action: Callable[[], Any]) -> Any:
+        return algorithms.trying(self._algorithm, action)
+
+    def _results(self, metrics: Values, loss: Any) -> dict[str, Any]:
+        held = list(zip(self._metrics, metrics, strict=True))
+        with keras.StatelessScope(state_mapping=held):
+            found = {**self._model.get_metrics_result(), "loss": loss}
+        return found
+
+
+def _row(shape: Shape, data: Any, indices: Any, count: Any) -> Taken:
+    """Returns the examples of a row."""
+    mask = jnp.arange(shape.batch_size) < count if shape.masked else None
+    return Taken(data, indices, mask, count)
+
+
+def _filled(shape: Shape, counts: Any) -> Any:
+    """If rows without examples are skipped, returns the number of rows with examples. Otherwise,
+    returns None.
+    """
+    return (counts > 0).sum() if shape.skips else None
+
+
+def _examples(shape: Shape, layout: Layout) -> Any:
+    """Returns the number of examples in an epoch."""
+    return layout.counts[0].sum() + shape.rest
+
+
+def _over_rows(
+    shape: Shape, step: Callable[[C, Taken], C], carry: C, layout: Layout, data: Any
+) -> C:
+    """Run ``step`` for the batches of one epoch; returns the last carry."""
+
+    def row(carry: C, xs: Any) -> C:
+        return step(carry, _row(shape, data, *xs))
+
+    counts = layout.counts[0]
+    if shape.rows:
+        carry = repeated(row, carry, (layout.indices[0], counts), _filled(shape, counts))
+    if shape.rest:
+        carry = step(carry, Taken(data, layout.rest[0], None, shape.rest))
+    return carry

@@ -1,0 +1,247 @@
+"""Sets up an engine for a process, so that it logs little and uses one core per training."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import importlib
+import importlib.util
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+
+from fluffle.base.sizes import MIB
+from fluffle.plugins.registry import FOLDER
+from fluffle.schemas import UserError
+from fluffle.worker.engines.lean_import import lean
+
+#: The numbers of two ``mallopt`` parameters: the free memory to keep, and the smallest block with
+#: its own mapping.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_KEPT_BYTES = 64 * MIB
+
+#: The environment variable that names the engine. Processes need this variable if they start before
+#: they know their run.
+ENGINE = "FLUFFLE_ENGINE"
+
+_log = logging.getLogger(__name__)
+
+_LOCK = threading.Lock()
+_configured = False
+
+
+def configure(slots: int, engine: str | None = None) -> None:
+    """Prepare the engine, before other code uses it.
+
+    slots: the number of trainer threads. engine: tensorflow or jax. Default: the value of
+    ``FLUFFLE_ENGINE``, or else tensorflow.
+
+    The engine is set up when it is first imported. A process that does not need the engine never
+    imports it. Each operation uses only one thread, so each training needs one core. With two
+    threads, the bytes of a CNN would change, and would depend on the machine's number of cores.
+    Only the first call of this function has an effect.
+
+    Keras uses this engine with its default settings. ``KERAS_BACKEND`` and
+    ``~/.keras/keras.json`` have no effect, so that one plan yields the same model everywhere. A
+    task that needs another dtype must set it itself.
+
+    In a notebook, for example, TensorFlow may already be in use with other settings. TensorFlow
+    then keeps the other settings, and a warning is logged, because the last digits of results may
+    differ between machines.
+
+    Raises: UserError if Keras is in use with another backend.
+    """
+    global _configured
+    with _LOCK:
+        if _configured:
+            return
+        engine = engine or os.environ.get(ENGINE) or "tensorflow"
+        if engine not in ("tensorflow", "jax"):
+            raise UserError(f"{ENGINE}={engine} must be tensorflow or jax")
+        os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
+        os.environ["KERAS_BACKEND"] = engine
+        os.environ["KERAS_NNX_ENABLED"] = "0"  # keras.json could turn NNX variables on
+        if engine == "jax":  # each training uses one core
+            flags = "--xla_cpu_multi_thread_eigen=false"
+            os.environ["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {flags}".strip()
+        _keep_freed_memory()
+        pin = partial(_pin_keras, engine)
+        for name, set_up in (("tensorflow", partial(_set_up, slots)), ("keras", pin)):
+            if name in sys.modules:
+                set_up()
+            else:
+                sys.meta_path.insert(0, _OnImport(name, set_up))
+        _configured = True
+
+
+def import_ahead() -> None:
+    """Import TensorFlow now, which takes seconds, so that the first turn does not wait for it.
+
+    Does nothing if the process might run a task that needs no Keras. If TensorFlow is missing, the
+    first code that needs TensorFlow reports the problem.
+    """
+    if os.environ.get(FOLDER) is None:
+        with contextlib.suppress(ImportError):
+            importlib.import_module("keras")
+
+
+def _set_up(slots: int) -> None:
+    import tensorflow as tf
+
+    with _quiet_stderr():
+        try:
+            tf.config.threading.set_intra_op_parallelism_threads(1)
+            tf.config.threading.set_inter_op_parallelism_threads(max(slots, os.cpu_count() or 1))
+            for gpu in tf.config.list_physical_devices("GPU"):
+                # By default the first process on a GPU takes all of its memory.
+                tf.config.experimental.set_memory_growth(gpu, True)
+        except RuntimeError:  # TensorFlow already runs, and rejects settings
+            if tf.config.threading.get_intra_op_parallelism_threads() != 1:
+                _log.warning(
+                    "Other code in this process used TensorFlow before the run, with several "
+                    "threads for each operation. Several threads may change the last digits of the "
+                    "results. To avoid this difference, start the run before the other code."
+                )
+        tf.zeros([])
+
+
+def _pin_keras(engine: str) -> None:
+    import keras
+
+    if keras.config.backend() != engine:
+        raise UserError(
+            f"this process uses Keras with the backend {keras.config.backend()}, but clients "
+            f"train on {engine}. Set KERAS_BACKEND={engine} before you import keras."
+        )
+    # If the policy differs from floatx, the user has set one.
+    if keras.config.dtype_policy().name == keras.config.floatx():
+        keras.config.set_dtype_policy("float32")
+    keras.config.set_floatx("float32")
+    keras.config.set_epsilon(1e-7)
+    keras.config.set_image_data_format("channels_last")
+
+
+def check_installed() -> None:
+    """Check that Keras and TensorFlow are installed, without importing them. Raises: UserError."""
+    for name in ("keras", "tensorflow"):
+        if name not in sys.modules and PathFinder.find_spec(name) is None:
+            raise _NotInstalled(name)
+
+
+class _NotInstalled(UserError, ModuleNotFoundError):
+    """The error for a missing package. Users get a clear message, and code can catch an import
+    error.
+    """
+
+    def __init__(self, module: str) -> None:
+        super().__init__(
+            f"training needs {module}, which is not installed: pip install 'fluffle[cpu]', or "
+            "'fluffle[gpu]' if you have an NVIDIA GPU"
+        )
+
+
+class _OnImport(MetaPathFinder):
+    """Sets up a module when any code imports it.
+
+    Before TensorFlow imports Keras, it checks where Keras is installed. This check does not set up
+    Keras, but the import does.
+    """
+
+    def __init__(self, name: str, set_up: Callable[[], None]) -> None:
+        self._name = name
+        self._set_up = set_up
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name != self._name:
+            return None
+        others = [finder for finder in sys.meta_path if finder is not self]
+        found = (finder.find_spec(name, path, target) for finder in others)
+        spec = next((one for one in found if one is not None), None)
+        if spec is None:
+            if sys._getframe(2).f_globals["__name__"] == "importlib.util":
+                return None  # no import: a package such as datasets asks what is installed
+            raise _NotInstalled(name)
+        if spec.loader is not None:
+            loader, execute = spec.loader, spec.loader.exec_module
+
+            def exec_module(module: ModuleType) -> None:
+                with _quiet_stderr(), lean():
+                    execute(module)
+                if self in sys.meta_path:
+                    sys.meta_path.remove(self)
+                    self._set_up()
+
+            loader.exec_module = exec_module  # type: ignore[method-assign]
+        return spec
+
+
+def _keep_freed_memory() -> None:
+    """Make glibc reuse a model's memory for the next model, instead of requesting new memory from
+    the system.
+
+    Every update consists of a few arrays of the model's size. New memory pages for each update
+    would cost a tenth of a small client's training time. The process's peak memory stays the same.
+    """
+    with contextlib.suppress(OSError, AttributeError):  # the C library is not glibc
+        mallopt = ctypes.CDLL("libc.so.6").mallopt
+        mallopt(_M_MMAP_THRESHOLD, _KEPT_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
+
+
+def release_memory() -> None:
+    """Delete unreachable objects now, and return free memory to the system.
+
+    The compiler of JAX works in many threads, and glibc keeps the freed memory of each thread.
+    """
+    gc.collect()
+    with contextlib.suppress(OSError, AttributeError):  # the C library is not glibc
+        ctypes.CDLL("libc.so.6").malloc_trim(0)
+
+
+@contextmanager
+def _quiet_stderr() -> Iterator[None]:
+    """Hide the messages that TensorFlow's C++ code always prints at import and at the first
+    kernel.
+    """
+    kept, nowhere = os.dup(2), os.open(os.devnull, os.O_WRONLY)
+    os.dup2(nowhere, 2)
+    try:
+        yield
+    finally:
+        os.dup2(kept, 2)
+        os.close(kept)
+        os.close(nowhere)
+
+
+def engine_in_use() -> str | None:
+    """Returns the engine that this process already uses, or None."""
+    if _configured:
+        return os.environ.get("KERAS_BACKEND")
+    keras = sys.modules.get("keras")
+    return None if keras is None else str(keras.config.backend())
+
+
+def check_engine(engine: str | None) -> None:
+    """Check that this process was set up for the engine that the plan needs. Raises: UserError."""
+    wanted, here = engine or "tensorflow", os.environ.get("KERAS_BACKEND", "tensorflow")
+    if wanted == here:
+        return
+    if importlib.util.find_spec(wanted) is None:
+        raise UserError(
+            f"this run trains with training.engine = {wanted!r}, which is not installed here: pip "
+            "install 'fluffle[jax]'"
+        )
+    raise UserError(
+        f"this run trains with training.engine = {wanted!r}, but this process uses {here!r}. "
+        f"Start the process with {ENGINE}={wanted}"
+    )

@@ -1,0 +1,81 @@
+"""Contains the TensorFlow loops over the batches of an epoch, and over several epochs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import tensorflow as tf
+
+from fluffle.worker.aliases import Tensor
+from fluffle.worker.engines.tensorflow.execution import Execution
+
+#: The largest number of examples of a client. An int32 can contain twice this number.
+_MOST = 2**30
+
+
+@dataclass(frozen=True)
+class Epochs:
+    """Trains epochs in the graph. Divides the examples into batches, and runs a step for each
+    batch. The last batch may be shorter.
+    """
+
+    batch_size: int
+    #: Whether to leave out a shorter last batch.
+    whole: bool = False
+    #: A variable that ends the loop before the next batch as soon as it is true.
+    stopped: tf.Variable | None = None
+
+    def mean(self, execution: Execution, indices: Tensor) -> Tensor:
+        """Run one step for each batch of these examples. Returns the mean loss of the examples."""
+        batch_size = min(self.batch_size, _MOST)
+        total = tf.size(indices)
+        if self.whole:
+            total -= total % batch_size
+
+        def body(start: Tensor, loss: Tensor) -> tuple[Tensor, Tensor]:
+            end = tf.minimum(start + batch_size, total)
+            step = tf.cast(execution.step(indices[start:end]), tf.float32)
+            return end, loss + step * tf.cast(end - start, tf.float32)
+
+        _, loss = tf.while_loop(
+            lambda start, loss: self._unless_stopped(start < total),
+            body,
+            (0, tf.constant(0.0)),
+            parallel_iterations=1,
+        )
+        return loss / tf.cast(total, tf.float32)
+
+    def shuffled(
+        self,
+        execution: Execution,
+        indices: Tensor,
+        seed: Tensor,
+        number: Tensor,
+        examples: Tensor = None,
+    ) -> Tensor:
+        """Train epoch ``number`` on the examples in a new random order. Returns the mean loss of
+        these examples.
+
+        examples: the number of examples to use. If it is None, all examples are used.
+        """
+        seed = tf.random.experimental.stateless_fold_in(seed, number)
+        order = tf.random.experimental.stateless_shuffle(indices, seed, alg="philox")
+        return self.mean(execution, order if examples is None else order[:examples])
+
+    def until(
+        self, end: Tensor, execution: Execution, indices: Tensor, seed: Tensor, number: Tensor
+    ) -> Tensor:
+        """Train the epochs from ``number`` up to, but not including, ``end``. Returns the number
+        of the next epoch.
+        """
+        number, _ = tf.while_loop(
+            lambda number, loss: self._unless_stopped(number < end),
+            lambda number, loss: (number + 1, self.shuffled(execution, indices, seed, number)),
+            (number, tf.constant(0.0)),
+            parallel_iterations=1,
+        )
+        return number
+
+    def _unless_stopped(self, more: Tensor) -> Tensor:
+        """Returns the loop's condition, which also requires ``more`` to be true."""
+        return more if self.stopped is None else tf.logical_and(more, tf.logical_not(self.stopped))

@@ -1,0 +1,147 @@
+"""Trains with a model's own ``train_step``, which Keras calls once for each batch.
+
+A training with ``train_step`` is slower than the compiled loop, because each call costs about a
+millisecond. The order of examples, the seeds and the sent weights are the same as in ``Trainer``.
+If ``model()`` compiles the model, the model keeps its optimizers, even if there are several. A
+model that is not compiled gets the plan's optimizer. The state of optimizers is new in each turn.
+The model's own ``test_step`` is used in evaluations.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import cache, cached_property
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+from numpy.typing import NDArray
+
+from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.worker.aliases import Graph, Nested, Tensor, Variable
+from fluffle.worker.engines.tensorflow.optimizers import OfKeras
+from fluffle.worker.engines.tensorflow.trainer import Trainer
+from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.task import StreamedTask
+from fluffle.worker.training.building import BUILDING, floats
+from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.keras_optimizers import of_keras
+from fluffle.worker.training.model_trainer import EVALUATION_BATCH
+from fluffle.worker.training.seeds import Purpose
+from fluffle.worker.training.variables import has_own
+
+_log = logging.getLogger(__name__)
+NO_STREAM = "a model with its own train_step() or test_step() cannot train on a StreamedTask"
+
+
+class OwnStepTrainer(Trainer):
+    """Trains and evaluates a model by calling the model's own ``train_step`` or ``test_step``."""
+
+    def __init__(self, plan: Plan) -> None:
+        """Raises: UserError if the plan has settings that a model's own ``train_step`` would
+        ignore.
+        """
+        super().__init__(plan)
+        self._steps_itself = has_own(self._model, "train_step")
+        if isinstance(self.task, StreamedTask):
+            raise UserError(NO_STREAM)
+        if self._steps_itself:
+            what = plan.training.algorithm or ("the strategy" if plan.asks else None)
+            if what or plan.training.proximal_mu:
+                raise UserError(
+                    f"{what or 'proximal_mu'} changes the gradients, but the model's own "
+                    "train_step() computes them. Remove this setting, or the model's own "
+                    "train_step()."
+                )
+            for key in ("steps", "optimizer_state", "local_schedule", "version_schedule"):
+                if getattr(plan.training, key) not in (None, "reset"):
+                    raise UserError(
+                        f"training.{key} cannot be used with a model's own train_step(). Remove "
+                        "this key."
+                    )
+            _say_once(type(self._model).__name__)
+
+    def _measure(self, weights: Tensor, part: str, indices: NDArray[np.int32]) -> dict[str, float]:
+        if not has_own(self._model, "test_step"):
+            return super()._measure(weights, part, indices)
+        self._assign(weights)
+        self._model.reset_metrics()
+        examples, logs = self._examples(part), dict[str, Any]()
+        for batch in _batches(indices, self._whole or EVALUATION_BATCH, self._whole is not None):
+            logs = self._test_step(self._data(examples.take(batch)[:2]))
+        return floats(logs)
+
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> Trained:
+        if not self._steps_itself:
+            return super()._train(whole, job, purpose)
+        weights, indices = self._checked(whole), self._indices_of(job.client)
+        seeds = self._seeds(job, purpose)
+        state = self._optimizer_state
+        self._assign(weights, seeds[1:])
+        for variable, value in state:
+            variable.assign(value)
+        examples, logs = self._examples("dataset"), dict[str, Any]()
+        for number in range(self._epochs(job)):
+            seed = tf.random.experimental.stateless_fold_in(tf.constant(seeds[0]), number)
+            order = tf.random.experimental.stateless_shuffle(indices, seed, alg="philox")
+            self._model.reset_metrics()
+            size = self.plan.training.batch_size
+            for batch in _batches(order, size, self._whole is not None):
+                logs = self._train_step(self._data(examples.take(batch)))
+        found = floats(logs)
+        self._check_inputs("dataset", indices, found)
+        return Trained(self._named([v.value for v in self._weights]), len(indices), found)
+
+    def _data(self, batch: tuple[Nested, ...]) -> tuple[Nested, ...]:
+        """Returns a batch in the form that ``fit`` passes to a step."""
+        x, *others = batch
+        return (self.task.preprocess(x), *others)
+
+    @cached_property
+    def _train_step(self) -> Graph:
+        return tf.function(self._model.train_step, autograph=False, reduce_retracing=True)
+
+    @cached_property
+    def _test_step(self) -> Graph:
+        return tf.function(self._model.test_step, autograph=False, reduce_retracing=True)
+
+    def _compile(self) -> None:
+        """Compile the model if ``model()`` has not compiled it."""
+        if not self._model.compiled:
+            compile_model(self.task, self._model, of_keras(self.plan.training))
+            self._model.jit_compile = False  # on a CPU, compiling takes longer than it saves
+
+    @cached_property
+    def _optimizer_state(self) -> list[tuple[Variable, Tensor]]:
+        """Returns each variable of the model's optimizers with its start (see ``OfKeras``)."""
+        with BUILDING:
+            first = self._examples("dataset").take(tf.range(self._whole or 1))
+            self._model.train_step(self._data(first))  # creates the optimizers' variables
+            found: list[tuple[Variable, Tensor]] = []
+            for optimizer in optimizers_of(self._model):
+                fresh = type(optimizer).from_config(optimizer.get_config())
+                starts = OfKeras(fresh, optimizer._trainable_variables).starts
+                found += zip(optimizer.variables, starts, strict=True)
+            return found
+
+
+def optimizers_of(model: keras.Model) -> list[keras.Optimizer]:
+    """Returns the optimizers of a model, from ``compile`` or its attributes."""
+    held = [*vars(model).values(), getattr(model, "optimizer", None)]
+    unique = {id(o): o for o in held if isinstance(o, keras.optimizers.Optimizer)}
+    return [o for o in unique.values() if o.built]
+
+
+def _batches(indices: Any, size: int, whole: bool) -> list[Any]:
+    batches = [indices[i : i + size] for i in range(0, len(indices), size)]
+    return [batch for batch in batches if len(batch) == size] if whole else batches
+
+
+@cache
+def _say_once(name: str) -> None:
+    _log.warning(
+        "%s.train_step() is called once for each batch, which is slower than Fluffle's compiled "
+        "training loop",
+        name,
+    )

@@ -1,0 +1,419 @@
+"""Trains clients on TensorFlow. The whole local training of a client is one TensorFlow function.
+
+Epochs, shuffling, batches, gradients, the optimizer and the metrics are loops and kernels in one
+graph. All trainers of the process share one tensor of examples. The trainer calls the Keras model
+only while it traces the graph, which happens once for each trainer.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
+
+import numpy as np
+import tensorflow as tf
+from numpy.typing import NDArray
+
+from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.algorithms import ALGORITHMS
+from fluffle.schemas.tensors import Array, misfit, model_groups, spec
+from fluffle.worker.engines.tensorflow.batches import Batches
+from fluffle.worker.engines.tensorflow.epochs import Epochs
+from fluffle.worker.engines.tensorflow.execution import Execution
+from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
+from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped, watched
+from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
+from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
+from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
+from fluffle.worker.engines.tensorflow.turn_values import ValuesOfTurn
+from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.task import Task
+from fluffle.worker.tasks.weighting import along
+from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given, Turn
+from fluffle.worker.training.building import BUILDING, floats
+from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.local_state import forget
+from fluffle.worker.training.model_trainer import EVALUATION_BATCH, ModelTrainer
+from fluffle.worker.training.phases import Stage
+from fluffle.worker.training.seeds import Purpose
+from fluffle.worker.training.variables import has_own, tables_of, weights_of
+from fluffle.worker.training.weight_groups import named_paths
+
+T = TypeVar("T")
+
+_bases = TensorCache()
+_tensors: WeakKeyDictionary[Task, dict[str, Batches]] = WeakKeyDictionary()
+#: Trainers with a compiled training, which other trainers reuse.
+_compiled: WeakSet[Trainer] = WeakSet()
+
+
+class Trainer(ModelTrainer):
+    """Trains clients and evaluates a Keras model on TensorFlow. Each thread has its own trainer."""
+
+    def __init__(self, plan: Plan) -> None:
+        """Raises: UserError for models and plans that cannot be trained."""
+        super().__init__(plan)
+        self._weights = [*weights_of(self._model).values()]
+        self._tables = tables_of(self._model)
+        #: A TensorFlow variable that becomes true when the training should stop. None if the plan
+        #: does not stop trainings.
+        self._stopped = None if plan.stops_beyond is None else tf.Variable(False, trainable=False)
+        #: The compiled evaluations, by part of the examples.
+        self._measuring: dict[str, tuple[Any, Execution]] = {}
+        #: Whether the step that is being traced counts in the metrics.
+        self._measured = False
+        self._values = ValuesOfTurn(self._parameters)
+        self._context = Context(
+            self._parameters,
+            self._loss_of,
+            predict=lambda batch: self._model(self.task.preprocess(batch.x), training=True),
+            preprocess=self.task.preprocess,
+            base_of=lambda: self._values.base,
+            given=self._values.given,
+        )
+
+    def _compile(self) -> None:
+        if not self.has_own_steps:
+            compile_model(self.task, self._model)
+
+    @property
+    def has_own_steps(self) -> bool:
+        """Whether the model has its own ``train_step`` or ``test_step``, which this trainer does
+        not call.
+        """
+        return has_own(self._model, "train_step") or has_own(self._model, "test_step")
+
+    def compile_ahead(self) -> None:
+        """Compile the training now, instead of in the first turn. Does nothing if the compiled code
+        depends on what ``Algorithm.before`` returns in a turn.
+        """
+        if type(self) is Trainer and type(self._algorithm).before is Algorithm.before:
+            # If a step makes the optimizer's variables, TensorFlow traces the step twice.
+            assert self._local_optimizer
+            assert self._training
+
+    def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
+        """As ``LocalTrainer.train``. Another thread calls ``stop``, but only if the plan stops
+        trainings.
+
+        Raises: ValueError if ``base`` does not fit the model, or the client is unknown or has no
+        examples; UserError if the optimizer does not exist; TrainingStopped after the batch
+        during which ``stop`` returned True.
+        """
+        if stop is None or self._stopped is None:
+            return self._train_turn(base, job)
+        stopped = self._stopped
+        stopped.assign(False)
+        with watched(stop, lambda: stopped.assign(True)) as struck:
+            try:
+                trained = self._train_turn(base, job)
+            except Exception:
+                if not struck.is_set():
+                    raise
+        if struck.is_set():
+            raise TrainingStopped
+        return trained
+
+    def _train_turn(self, base: Tensors, job: Job) -> Trained:
+        started = time.perf_counter()
+        again: Tensors = {}
+        turn = self._turn(base, job, again)
+        self._values.give(self._trying(lambda: self._algorithm.before(turn)))
+        self._local_optimizer.begin(job)
+        trained = self._train(self._whole_of(base, job.state), job)
+        trained.state = self._local_optimizer.kept()
+        ended = self._ended(turn, trained)
+        ended.state |= again
+        ended.seconds = time.perf_counter() - started
+        return ended
+
+    def _turn(self, base: Tensors, job: Job, again: Tensors) -> Turn:
+        """Returns the turn for the algorithm.
+
+        again: a dict for the optimizer's state after a second training. The client keeps this
+        state.
+        """
+
+        def local_training(start: Tensors, given: Given) -> Tensors:
+            self._values.give(given)
+            self._local_optimizer.begin(job, "again")
+            local = self._train(self._whole_of(start), job, "again")
+            again.update(self._local_optimizer.kept("again"))
+            return self._outward(local.tensors)
+
+        turn_of = self._turn_of(base, job, len(self.task.client_indices(job.client)))
+        return turn_of(local_training, lambda: self._gradient_at(self._whole_of(base), job))
+
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> Trained:
+        """Run one local training of the whole model. ``purpose`` selects its random numbers."""
+        weights, indices = self._checked(whole), self._indices_of(job.client)
+        seeds = self._seeds(job, purpose)
+        function, execution = self._training
+        counts = self._counts(len(indices), job)
+        with execution.loop():
+            inputs = [tf.constant(indices, tf.int32), tf.constant(seeds), tf.constant(counts)]
+            # A usual call compares all inputs with the signature, which takes a sixth of a small
+            # client's time. ``_checked`` has already compared the weights.
+            values, metrics = function._call_flat([*weights, *inputs], function.captured_inputs)
+        found = floats(metrics)
+        self._check_inputs("dataset", indices, found)
+        return Trained(self._named(values), len(indices), found)
+
+    def _seeds(self, job: Job, purpose: Purpose) -> NDArray[np.int64]:
+        """Returns the seed for the order of examples, and one for each generator of the model."""
+        return job.streams(self.plan.seed).seeds(purpose, 1 + len(self._generators))
+
+    def _measure(self, weights: Any, part: str, indices: NDArray[np.int32]) -> dict[str, float]:
+        if part not in self._measuring:
+            self._measuring[part] = self._evaluation(part)
+        function, execution = self._measuring[part]
+        with execution.loop():
+            return floats(function(weights, tf.constant(indices)))
+
+    def _counts(self, examples: int, job: Job) -> tuple[int, int]:
+        """Returns a client's number of epochs, and the number of examples in the last epoch.
+        ``examples`` is the number of the client's examples.
+        """
+        training = self.plan.training
+        if training.steps is None:
+            return self._epochs(job), examples
+        of_epoch = self._batches(examples)
+        before = (training.steps - 1) // of_epoch
+        last = (training.steps - before * of_epoch) * training.batch_size
+        return before + 1, min(last, examples)
+
+    def _named(self, values: list[Any]) -> Tensors:
+        """Returns the weights under the names that they have in messages."""
+        arrays: list[Any] = [np.asarray(v) for v in values]
+        if self._tables is not None:
+            arrays.append(self._tables)
+        return dict(zip(self._spec, arrays, strict=True))
+
+    def _checked(self, tensors: Tensors) -> list[Any]:
+        known = _bases.find([tensors[name] for name in self._spec if name in tensors])
+        if known is not None:
+            return known
+        if (found := spec(model_groups(tensors))) != self._spec:
+            wrong = misfit(found, self._spec, named_paths(self._model))
+            raise ValueError(
+                f"these weights do not fit the model of {self.plan.task.name}: {wrong}"
+            )
+        arrays = [tensors[name] for name in self._spec]
+        if self._tables is not None and not np.array_equal(arrays.pop(), self._tables):
+            raise UserError(
+                "a look-up layer (StringLookup, TextVectorization, Discretization, …) has other "
+                "entries here than in the global model, because adapt() was called with other "
+                "data. Give the layer the same vocabulary or bins in every process."
+            )
+        return _bases.make(arrays)
+
+    @cached_property
+    def _training(self) -> tuple[Any, Execution]:
+        with BUILDING:
+            if (other := self._twin) is not None:
+                function, execution = other._training
+                variables = other._set_outside, self._set_outside
+                return with_other_variables(function, *variables), execution
+            examples = self._measured_examples("dataset")
+
+            def step(batch: Any, measured: bool, stage: Stage) -> Any:
+                return self._step(Batch(*examples.take(batch)), measured, stage)
+
+            last = Execution(partial(step, measured=True, stage=self._stages[-1]))
+            # If the model is small, only the last epoch computes metrics, because metrics take up
+            # to a third of the time of such a model's step.
+            early = [
+                last
+                if last.is_large and stage is self._stages[-1]
+                else Execution(partial(step, measured=False, stage=stage))
+                for stage in self._stages
+                if self.plan.training.steps or stage.epochs > (stage is self._stages[-1])
+            ]
+            seeds = tf.TensorSpec([1 + len(self._generators), 2], tf.int64)
+            counts = tf.TensorSpec([2], tf.int32)
+            traced = self._traced(self._train_graph(early, last), last, seeds, counts)
+            if self.plan.training.algorithm in (None, *ALGORITHMS):  # others may have variables
+                _compiled.add(self)
+            return traced
+
+    @property
+    def _twin(self) -> Trainer | None:
+        """Another trainer, whose compiled training this trainer can reuse."""
+        for other in _compiled:
+            same = other.task is self.task and other._spec == self._spec
+            if same and other._whole == self._whole and other.plan == self.plan:
+                return other
+        return None
+
+    @property
+    def _set_outside(self) -> list[Any]:
+        """The variables that have a meaning outside the compiled training."""
+        stopped = [] if self._stopped is None else [self._stopped]
+        of_model = [*self._weights, *self._generators]
+        return [*of_model, *self._local_optimizer.variables, *self._values.variables, *stopped]
+
+    @cached_property
+    def _local_optimizer(self) -> LocalOptimizer:
+        def changed(gradients: Sequence[Any]) -> Sequence[Any]:
+            return self._trying(lambda: self._algorithm.gradients(gradients, self._context))
+
+        is_half = self._model.dtype_policy.name == "mixed_float16"
+        kind = LossScaled if is_half else LocalOptimizer
+        with BUILDING:
+            return kind(self.plan.training, self._parameters, changed)
+
+    def _step(self, batch: Batch, measured: bool, stage: Stage) -> Any:
+        """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
+        values = [v.value for v in stage.trained(self._parameters)]
+        self._measured, optimizer = measured, self._local_optimizer
+        with tf.GradientTape(watch_accessed_variables=False) as tape:
+            tape.watch(values)
+            loss = self._trying(lambda: self._algorithm.loss(self._model, batch, self._context))
+            target = optimizer.scaled(loss)
+        with stage.untrained_have_no_gradient():
+            optimizer.apply(stage.spread(gradients_of(tape, target, values), len(self._parameters)))
+        return loss
+
+    def _train_graph(self, early: list[Execution], last: Execution) -> Callable[..., Any]:
+        stages, optimizer = self._stages, self._local_optimizer
+        loop = Epochs(self.plan.training.batch_size, self._whole is not None, self._stopped)
+
+        def train(weights: list[Any], indices: Any, seeds: Any, counts: Any) -> Any:
+            epochs, examples = counts[0], counts[1] if self.plan.training.steps else None
+            self._assign(weights, seeds[1:])
+            optimizer.reset()
+            self._values.begin()
+            number, until = tf.constant(0), 0
+            for i, stage in enumerate(stages):
+                held, is_last = stage.held(self._weights), stage is stages[-1]
+                until = epochs - 1 if is_last else until + stage.epochs
+                if i < len(early):
+                    number = loop.until(until, early[i], indices, seeds[0], number)
+                if is_last:
+                    self._model.reset_metrics()
+                    loss = loop.shuffled(last, indices, seeds[0], number, examples)
+                for variable, value in held:
+                    variable.assign(value)
+            optimizer.finish()
+            return [tf.identity(v.value) for v in self._weights], self._results(loss)
+
+        return train
+
+    def _evaluation(self, part: str) -> tuple[Any, Execution]:
+        with BUILDING:
+            examples = self._measured_examples(part)
+
+            def step(batch: Any) -> Any:
+                x, y, *_ = examples.take(batch)  # weights are only for training
+                return self._loss(Batch(x, y), training=False)
+
+            execution = Execution(step)
+            loop = Epochs(self._whole or EVALUATION_BATCH, self._whole is not None)
+
+            def evaluate(weights: list[Any], indices: Any) -> Any:
+                self._assign(weights)
+                self._model.reset_metrics()
+                return self._results(loop.mean(execution, indices))
+
+            return self._traced(evaluate, execution)
+
+    def _traced(
+        self, graph: Callable[..., Any], execution: Execution, *inputs: Any
+    ) -> tuple[Any, Execution]:
+        weights = [tf.TensorSpec(v.shape, v.dtype) for v in self._weights]
+        indices = tf.TensorSpec([None], tf.int32)
+        with execution.loop():
+            function = tf.function(graph, autograph=False)
+            return function.get_concrete_function(weights, indices, *inputs), execution
+
+    def _examples(self, part: str) -> Batches:
+        """Returns the task's examples as tensors. The tensors are created once for all trainers of
+        the process.
+        """
+        with BUILDING:
+            made = _tensors.setdefault(self.task, {})
+            if part not in made:
+                made[part] = Batches(self.task, part)
+            return made[part]
+
+    def _measured_examples(self, part: str) -> Batches:
+        """Returns the same as ``_examples``, but first adds one batch to the metrics. With this
+        batch, the metrics create their variables, which must happen outside a graph.
+        """
+        examples = self._examples(part)
+        x, y = examples.first(self._whole or 1)
+        self._model.compute_metrics(None, y, self._model(self.task.preprocess(x)))
+        return examples
+
+    def _assign(self, weights: list[Any], seeds: Any = None) -> None:
+        """Set the model to these weights and seeds, and reset the states of its layers."""
+        for variable, value in zip(self._weights, weights, strict=True):
+            variable.assign(value)
+        forget(self._model)
+        if seeds is not None:
+            for i, generator in enumerate(self._generators):
+                generator.assign(tf.cast(seeds[i], generator.dtype))
+
+    def _loss(self, batch: Batch, training: bool) -> Any:
+        """Returns the task's loss of a batch, and adds the batch to the metrics."""
+        self._measured = True
+        predicted = self._model(self.task.preprocess(batch.x), training=training)
+        return self._loss_of(batch, predicted, training)
+
+    def _loss_of(self, batch: Batch, predicted: Any, training: bool = True) -> Any:
+        """Returns the task's loss of the predictions, including regularisation."""
+        x, y, weight = batch
+        of_steps = along(weight, predicted)
+        loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)
+        if self._measured:
+            self._model.compute_metrics(x, y, predicted)
+        return loss
+
+    def _gradient_at(self, whole: Tensors, job: Job) -> list[Array]:
+        """Returns the gradient of the mean loss over a client's examples, at these weights.
+
+        Layers such as dropout and batch normalisation behave as in training.
+        """
+        indices = self._indices_of(job.client)
+        indices = indices[: len(indices) - len(indices) % (self._whole or 1)]
+        seeds = job.streams(self.plan.seed).seeds("gradient", len(self._generators))
+        function, execution = self._full_gradient
+        with execution.loop():
+            sums = function(self._checked(whole), tf.constant(indices), seeds)
+        return [s.numpy() for s in sums]
+
+    @cached_property
+    def _full_gradient(self) -> tuple[Any, Execution]:
+        with BUILDING:
+            examples = self._measured_examples("dataset")
+            values = [v.value for v in self._parameters]
+            sums = [tf.Variable(tf.zeros(v.shape, v.dtype), trainable=False) for v in values]
+
+            def step(batch: Any) -> Any:
+                taken = Batch(*examples.take(batch))
+                with tf.GradientTape(watch_accessed_variables=False) as tape:
+                    tape.watch(values)
+                    loss = self._loss(taken, training=True)
+                for total, found in zip(sums, tape.gradient(loss, values), strict=True):
+                    if found is not None:
+                        size = tf.cast(tf.size(batch), total.dtype)
+                        total.assign_add(tf.convert_to_tensor(found) * size)
+                return loss
+
+            execution = Execution(step)
+
+            def gradient(weights: list[Any], indices: Any, seeds: Any) -> Any:
+                self._assign(weights, seeds)
+                for total in sums:
+                    total.assign(tf.zeros_like(total))
+                Epochs(self.plan.training.batch_size).mean(execution, indices)
+                return [total / tf.cast(tf.size(indices), total.dtype) for total in sums]
+
+            seeds = tf.TensorSpec([len(self._generators), 2], tf.int64)
+            return self._traced(gradient, execution, seeds)
+
+    def _results(self, loss: Any) -> dict[str, Any]:
+        return {**self._model.get_metrics_result(), "loss": loss}

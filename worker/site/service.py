@@ -1,0 +1,357 @@
+"""The service of a resident client. The site trains on its own data, with one turn for each new
+version.
+
+    wait ──a model──┬─ of a run that is over: sum up; leave, or wait for the next run
+      ^             ├─ does not admit this site: log why; leave, or keep waiting
+      │             ├─ without weights, or its (version, attempt) is done: keep waiting
+      │             └─ else: measure it ─> train ─> measure the result ─> submit, confirmed
+      └──────────────────────────────────────────────────────────────────────────────┘
+
+The site sends only updates. An update has tensors of the model's shapes, the number of training
+examples, the training's loss and metrics, times and sizes. Results on held-out examples stay at the
+site. The texts of errors also stay at the site, and the aggregator learns only the kind of failure.
+
+While the broker is away, the site keeps trying to reconnect, and an update waits for its confirm. A
+restarted site trains the current version. If the site has already sent an update for this version,
+both updates have the same id, and the aggregator counts only one of them. The state that the plan
+keeps (personal layers, the optimizer's state) never leaves the site, and survives a restart exactly
+(``fluffle.worker.site.states``).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fluffle.base.errors import contained, describe, printable
+from fluffle.base.sizes import human_bytes
+from fluffle.broker import Envelope
+from fluffle.plugins.registry import error_line
+from fluffle.schemas import (
+    Assignment,
+    ClientUpdate,
+    Event,
+    GlobalModel,
+    Message,
+    Plan,
+    RunStamp,
+    Tensors,
+    UserError,
+)
+from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
+from fluffle.worker.engines.registry import PerPlan, make_tried_trainer
+from fluffle.worker.services.answers import Account, failed_update, make_update
+from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.incoming import models
+from fluffle.worker.services.masker import masked_later
+from fluffle.worker.services.shutdown import Service, Shutdown
+from fluffle.worker.services.simulated import describes_devices
+from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
+from fluffle.worker.site.contribution import Contribution, shown
+from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.states import SiteStates
+from fluffle.worker.tasks.registry import open_data
+from fluffle.worker.tasks.task import Task
+from fluffle.worker.training.interface import LocalTrainer, Scope
+
+_log = logging.getLogger(__name__)
+
+#: The time in seconds for which a site waits if it is not in the run's list of sites. Within this
+#: time, a restarted aggregator publishes its new list.
+_LIST_COMES_S = 30.0
+#: The length of a period in seconds. If many updates are too old to count, the log shows only the
+#: first such update in each period.
+_STALE_EVERY_S = 600.0
+
+
+class ResidentService(Service):
+    """A site's service. For every version, the service trains once on the site's data, until the
+    run ends or ``stop`` is called.
+    """
+
+    def __init__(
+        self,
+        gate: Gate,
+        client: str,
+        *,
+        stay: bool = False,
+        states: ClientStates | None = None,
+        on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
+        on_turn: Callable[[Message | None], None] = lambda answer: None,
+        open_task: Callable[[Plan], Task] = open_data,
+        make_trainer: Callable[[Plan], LocalTrainer] = make_tried_trainer,
+    ) -> None:
+        """gate: checks, masks, logs and sends the messages of this site.
+        stay: wait for the next run when a run ends or does not admit this site.
+        states: stores the state that the plan asks the site to keep. By default, this state is lost
+        when the process ends.
+        on_model: called for every model that arrives, with the model and its size in bytes.
+        on_turn: called with every answer that was sent.
+        open_task: a function that reads the site's data, and returns the plan's task.
+        """
+        self._port = gate
+        self._client = client
+        self._stay = stay
+        self._states = states or ClientStates()
+        self._on_model = on_model
+        self._on_turn = on_turn
+        self._shutdown = Shutdown(gate)
+        self._tasks = PerPlan(open_task)
+        self._trainers = PerPlan(make_trainer)
+        #: What the site has contributed to the present run. The run's id is "" between two runs.
+        self._contribution = Contribution("")
+        #: The newest (version, attempt) of this run that needs no more training.
+        self._behind = (-1, 0)
+        self._received = 0
+        self._refused = ""
+        #: The reason why the run does not admit this site yet, and the time when the site stops
+        #: waiting.
+        self._outside: tuple[str, float] | None = None
+
+    def _watch_models(self) -> None:
+        _log.info(f"{self._client} waits for a model")
+        try:
+            for arrived in models(self._port, self._client, self._shutdown.told):
+                if self._outside is not None and time.monotonic() > self._outside[1]:
+                    raise UserError(self._outside[0])
+                if arrived is not None and self._on_model_arrived(*arrived):
+                    return
+        finally:
+            self._sum_up()
+
+    def _on_model_arrived(self, model: GlobalModel, size: int) -> bool:
+        """Returns True if the service should end."""
+        self._on_model(model, size)
+        self._received += size
+        run_id = model.run.run_id
+        if model.final:
+            if self._contribution.run_id != run_id:
+                return False
+            self._contribution.bytes_down += size
+            self._port.emit(Envelope.of(Event(run=model.run, kind="left", worker=self._client)))
+            self._sum_up()
+            _log.info(f"run {run_id} is over{'; waiting for the next' * self._stay}")
+            return not self._stay
+        if not model.plan.admits(self._client):
+            self._wait_for_list(
+                f"run {run_id} does not admit {self._client}. The coordinator must add this name "
+                "to participation.residents, and start the aggregator again"
+            )
+            return False
+        self._outside = None
+        if refusal := self._refusal(model):
+            self._refuse(refusal)
+            return False
+        if self._contribution.run_id != run_id:
+            self._begin(model)
+        self._contribution.bytes_down += size
+        if model.version < self._behind[0]:  # a new leader has continued from an older copy
+            self._behind = (-1, 0)
+        if not model.asks_for_weights and (model.version, model.attempt) > self._behind:
+            self._contribute(model)
+        return False
+
+    # ---- admission
+
+    def _refusal(self, model: GlobalModel) -> str:
+        """Returns the reason why the aggregator would reject this site's updates, or "" if the
+        aggregator would accept them.
+        """
+        run, user = model.run.run_id, self._port.user
+        if model.plan.identity == "broker" and user not in (None, self._client):
+            return (
+                f"run {run}: a site must connect to the broker as the user with the site's name, "
+                f"but this site connects as {user!r}. Write the user {self._client} into the "
+                "broker's URL."
+            )
+        if model.plan.keeps_with_server:
+            return (
+                f"run {run}: clients keep a state that depends on which updates the aggregator "
+                "has counted. Sites do not receive this information, so they cannot take part."
+            )
+        objection = self._port.objection_to(model)
+        return f"run {run}: {objection}" if objection else ""
+
+    def _wait_for_list(self, why: str) -> None:
+        """Wait for a while, because the aggregator may be restarting in order to add this site."""
+        if self._stay:
+            self._refuse(why)
+        elif self._outside is None:
+            self._outside = why, time.monotonic() + _LIST_COMES_S
+            _log.warning(
+                f"this site is not admitted yet, and tries again for {_LIST_COMES_S:.0f} s: {why}"
+            )
+
+    def _refuse(self, why: str) -> None:
+        if not self._stay:
+            raise UserError(why)
+        if why != self._refused:
+            self._refused = why
+            _log.warning(
+                f"waiting for another run, because this site cannot take part in this one: {why}"
+            )
+
+    # ---- one run
+
+    def _begin(self, model: GlobalModel) -> None:
+        self._sum_up()
+        self._contribution = Contribution(model.run.run_id)
+        self._behind = (-1, 0)
+        _log.info(f"admitted to run {model.run.run_id}")
+        if describes_devices(model.plan):
+            _log.info(
+                f"run {model.run.run_id} describes simulated devices ([devices]). Sites have real "
+                "devices, so this site ignores the description."
+            )
+        event = Event(run=model.run, kind="joined", worker=self._client, slots=1)
+        self._port.emit(Envelope.of(event))
+
+    def _sum_up(self) -> None:
+        if self._contribution.run_id:
+            _log.info(self._contribution.summary())
+        self._contribution = Contribution("")
+
+    # ---- one version
+
+    def _contribute(self, model: GlobalModel) -> None:
+        run, version, attempt = model.run, model.version, model.attempt
+        turn = Assignment(
+            run=run,
+            assignment_id=resident_update_id(run.run_id, self._client, version, attempt),
+            client=self._client,
+            turn=attempt + 1,
+            version=version,
+        )
+        try:
+            task = self._tasks.of(model.plan)
+        except UserError as error:
+            self._report_failure(turn, "the site cannot read its data or its task")
+            self._refuse(describe(error))
+            return
+        started = time.perf_counter()
+        line = ""
+
+        def do(step: Action) -> Any:
+            nonlocal line
+            match step:
+                case Fetch():
+                    return model
+                case Train():
+                    result, line = self._train(step)
+                    return result
+                case Submit(update):
+                    before = self._newest(run)
+                    size = self._submit(turn, update)
+                    self._contribution.add(update, size)
+                    passed = time.perf_counter() - started
+                    _log.info(f"{line}; {human_bytes(size)} sent, {passed:.1f} s in total")
+                    self._tell_if_stale(turn, before)
+                case Report(error):
+                    self._failed(turn, error, task)
+
+        drive(turn_of(turn), do)
+
+    def _failed(self, turn: Assignment, error: BaseException, task: Task) -> None:
+        kind = printable(type(error).__name__, 100)
+        self._report_failure(turn, f"{kind} at the site")
+        known = isinstance(error, UserError)
+        why = describe(error) if known else error_line(error, task)
+        if not self._contribution.updates and not self._stay:
+            raise UserError(f"cannot train on this site's data: {why}") from error
+        _log.warning(f"version {turn.version}: the training failed: {why}")
+
+    def _report_failure(self, turn: Assignment, kind: str) -> None:
+        shown_error = UserError(f"{kind}; the site's log has the details")
+        failed = failed_update(turn, self._client, turn.version, shown_error)
+        self._contribution.bytes_up += self._submit(turn, failed)
+        self._contribution.failures += 1
+
+    def _train(self, step: Train) -> tuple[ClientUpdate | BaseException, str]:
+        """Returns the update and a line for the log. If the training fails, returns the error."""
+        started, model = time.perf_counter(), step.model
+        try:
+            trainer = self._trainers.of(model.plan)
+            turn = model.version, model.attempt
+            states = SiteStates(self._states, model.run.run_id, self._client)
+            state = self._load(states, turn) if model.plan.keeps_state else None
+            scope = Scope(model.version, at_site=True, state=state)
+            of_global, held_out = trainer.evaluate(model.tensors, scope)
+            trained = trainer.train(model.tensors, step.job(state))
+            kept = trained.state
+            of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=kept))
+            received, self._received = self._received, 0
+            account = Account(self._client, time.perf_counter() - started, received)
+            # Pass None as the state, so that the steps use no error feedback: a site does not know
+            # which of its updates was counted last.
+            update, _ = make_update(
+                step, trained, None, account, np.random.default_rng, masked_later
+            )
+            if model.plan.keeps_state:
+                states.save(turn, kept)
+        except BaseException as error:  # after an error in a task, the site skips only one version
+            return contained(error), ""
+        line = f"version {model.version}: trained on {trained.examples:,} examples"
+        metric = next((m for m in ("accuracy", "loss") if m in of_global and m in of_local), None)
+        if held_out and metric:
+            before, after = of_global[metric], of_local[metric]
+            self._contribution.measured(metric, before, after)
+            here = f"{metric} on {held_out:,} held-out examples"
+            line += (
+                f"; {here}: global model {shown(metric, before)}, local model "
+                f"{shown(metric, after)}"
+            )
+        return update, line
+
+    def _load(self, states: SiteStates, turn: tuple[int, int]) -> Tensors | None:
+        state = states.load(turn)
+        if state is None:
+            _log.warning(
+                f"version {turn[0]}: the earlier state of {self._client} is missing, so "
+                f"{self._client} starts with a new state."
+            )
+        elif not state:
+            _log.info(
+                f"{self._client} has no saved state for this run yet, and starts with a new state."
+            )
+        return state
+
+    def _submit(self, turn: Assignment, answer: Message) -> int:
+        """Send an answer, and wait until the broker has confirmed it. Returns the number of bytes
+        that were sent.
+        """
+        before = self._port.bytes_up
+        self._shutdown.submit(Envelope.of(answer))
+        self._on_turn(answer)
+        self._behind = turn.version, turn.turn - 1
+        newest = self._newest(turn.run)
+        if newest is not None and order(newest.headers)[2] == turn.version:
+            # The answer is also valid for a newer attempt at this version that arrived meanwhile.
+            self._behind = max(self._behind, order(newest.headers)[2:])
+        return self._port.bytes_up - before
+
+    def _newest(self, run: RunStamp) -> Envelope | None:
+        """Returns the newest model, or None if that model belongs to another run."""
+        newest = self._port.newest_model()
+        is_known = newest is not None and newest.headers.get("run_id") == run.run_id
+        return newest if is_known else None
+
+    def _tell_if_stale(self, turn: Assignment, before: Envelope | None) -> None:
+        """Log if the last update is too old to count. before: the newest model before it left."""
+        if before is None or (after := self._newest(turn.run)) is None:
+            return
+        # A version that has arrived since then may contain this very update.
+        newest = max(order(before.headers)[2], order(after.headers)[2] - 1)
+        limit, newer = after.headers.get(MAX_STALENESS), newest - turn.version
+        if isinstance(limit, int) and newer > limit:
+            self._contribution.too_stale += 1
+            _log.warning(
+                f"the update for version {turn.version} is too old to count. During the "
+                f"training, the run made {newer} newer versions, but aggregation.max_staleness "
+                f"allows only {limit}. Ask the coordinator to increase this key.",
+                extra={"kind": "too stale", "every_s": _STALE_EVERY_S},
+            )

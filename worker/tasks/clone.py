@@ -1,0 +1,174 @@
+"""Copies Keras models, and finds the batch sizes that they accept."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FunctionType
+from typing import TYPE_CHECKING, Any
+
+from fluffle.base.errors import printable
+from fluffle.schemas import UserError
+from fluffle.worker.tasks.losses import compiled_with
+
+if TYPE_CHECKING:
+    import keras
+
+
+def twin_of(model: keras.Model) -> keras.Model:
+    """Returns an independent copy with the same weights. Raises: UserError."""
+    try:
+        with _all_found(model):
+            twin = _untrained(model)
+        _adapt(twin, model)
+        if model.built:
+            twin.set_weights(model.get_weights())
+        if model.compiled:
+            optimizer = type(model.optimizer).from_config(model.optimizer.get_config())
+            twin.compile(optimizer, **compiled_with(model))
+    except Exception as error:
+        raise UserError(
+            f"Fluffle cannot make a copy of {type(model).__name__} for each client. Pass a "
+            "function that makes and compiles the model: keras_task(make, …) "
+            f"({printable(str(error), 200)})"
+        ) from error
+    return twin
+
+
+#: This lock is held while users' functions have temporary names.
+_RENAMING = threading.Lock()
+
+
+@contextmanager
+def _all_found(model: keras.Model) -> Iterator[None]:
+    """Let Keras find the model's own functions and classes.
+
+    For example, Keras saves only the name of a user's activation function. To find the function
+    again, Keras needs a registered name. Within this context, all functions and classes that the
+    model's layers use are registered.
+    """
+    import keras
+
+    kinds = (keras.Regularizer, keras.Initializer, keras.constraints.Constraint)
+    values = [value for layer in model._flatten_layers() for value in vars(layer).values()]
+    found: list[Any] = [value for value in values if isinstance(value, FunctionType)]
+    found += [type(value) for value in values if isinstance(value, kinds)]
+    own = dict.fromkeys(one for one in found if not str(one.__module__).startswith("keras."))
+    by_name = {f"own_{place}": one for place, one in enumerate(own)}
+    with _RENAMING, keras.saving.custom_object_scope(by_name):
+        names = [(one, one.__name__) for one in own]
+        try:
+            for name, one in by_name.items():  # all lambdas have the same name
+                one.__name__ = name
+            yield
+        finally:
+            for one, name in names:
+                one.__name__ = name
+
+
+def batch_of(model: keras.Model) -> int | None:
+    """Returns the only batch size that the model accepts, or None for any. Raises: UserError."""
+    remembers = any(getattr(layer, "stateful", False) for layer in model._flatten_layers())
+    inputs = getattr(model, "inputs", None) or ()
+    sizes = {tensor.shape[0] for tensor in inputs if remembers or _is_written(tensor)} - {None}
+    if len(sizes) > 1:
+        raise UserError(f"the model's inputs have different batch sizes: {sorted(sizes)}")
+    return sizes.pop() if sizes else None
+
+
+def _is_written(tensor: Any) -> bool:
+    """Returns whether the user set this input's batch size.
+
+    If a model has no ``Input``, Keras makes one from the first batch, and saves it with the model.
+    In an input that Keras made, the dtype and the whole shape are always set. Users rarely set both
+    the dtype and the whole shape.
+    """
+    # The layer's arguments, or None if the layer wraps a tensor.
+    made = tensor._keras_history.operation._auto_config
+    return made is None or made.config["batch_shape"] is None or made.config["dtype"] is None
+
+
+def _untrained(model: keras.Model) -> keras.Model:
+    """Returns a model of the same configuration. Models of Keras's own classes are not compiled."""
+
+    if type(model).__module__.startswith("keras."):
+        return _cloned(model)
+    config = model.get_config()  # cloning layers would untie KerasHub's tied weights
+    if "preprocessor" not in config:
+        return type(model).from_config(config)
+    twin = type(model).from_config({**config, "preprocessor": None})
+    twin.preprocessor = model.preprocessor  # a preprocessor's configuration has no vocabulary
+    return twin
+
+
+def _cloned(model: keras.Model) -> keras.Model:
+    """Returns a copy like ``keras.models.clone_model``, but does not compile it. Keras would
+    compile the copy, and look up its losses and metrics by name.
+    """
+    import keras
+
+    whole = batch_of(model)
+
+    def as_given(tensor: Any) -> Any:
+        name = tensor._keras_history.operation.name
+        return keras.Input(tensor.shape[1:], whole, tensor.dtype, name=name)
+
+    if not isinstance(model, keras.Sequential):
+        plain = keras.Model(model.input, model.output, name=model.name)
+        inputs = keras.tree.map_structure(as_given, model.input)
+        return keras.models.clone_model(plain, input_tensors=inputs, clone_function=_again)
+    layers = [
+        as_given(layer.output) if isinstance(layer, keras.layers.InputLayer) else _again(layer)
+        for layer in model._flatten_layers(include_self=False, recursive=False)
+    ]
+    return keras.Sequential(layers, name=model.name)
+
+
+def _again(layer: keras.Layer) -> keras.Layer:
+    """Returns a copy of a layer.
+
+    Many layers in Keras's guides cannot be made again from their own configuration. Fluffle copies
+    these layers, too, because Keras records a layer's arguments if they are simple values.
+    """
+    import keras
+
+    is_keras = type(layer).__module__.startswith("keras.")
+    kept = None if is_keras else getattr(layer, "_auto_config", None)
+    made_with = {} if kept is None else kept.config
+    try:
+        return type(layer).from_config({**made_with, **layer.get_config()})
+    except (TypeError, ValueError):
+        if is_keras and isinstance(layer, keras.Model):
+            return _cloned(layer)
+        if kept is None:
+            raise
+    twin = type(layer)(**made_with)
+    twin.name, twin.dtype_policy = layer.name, layer.dtype_policy
+    return twin
+
+
+def _adapt(twin: keras.Model, model: keras.Model) -> None:
+    """Copy what a configuration lacks: LoRA adapters, vocabularies, and what is trainable."""
+    pairs = list(zip(twin._flatten_layers(), model._flatten_layers(), strict=True))
+    for made, given in pairs:
+        if getattr(given, "lora_enabled", False) and not made.lora_enabled:
+            made.enable_lora(given.lora_rank, lora_alpha=given.lora_alpha)
+        _copy_table(made, given)
+    for made, given in pairs:  # outer layers first: each also sets its inner layers
+        if made.trainable != given.trainable:
+            made.trainable = given.trainable
+    for own, other in zip(twin.weights, model.weights, strict=True):
+        own.trainable = other.trainable
+
+
+def _copy_table(made: keras.Layer, given: keras.Layer) -> None:
+    """Copy the vocabulary of an adapted look-up layer, as in ``TextVectorization``."""
+    import keras
+
+    if not isinstance(given, keras.layers.StringLookup | keras.layers.IntegerLookup):
+        return
+    words = given.get_vocabulary()
+    if made.get_vocabulary() != words:
+        weighs = given.output_mode == "tf_idf"
+        made.set_vocabulary(words, given.idf_weights.numpy()[: len(words)] if weighs else None)
