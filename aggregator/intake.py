@@ -25,7 +25,7 @@ MAX_PREFETCH_BYTES = 256 * MIB
 FEW, LONGER, LONGEST_S = 16, 10, 600.0
 #: An update may be this many times as large as the model, plus this number of bytes for a header.
 #: SCAFFOLD sends two models.
-MOST_MODELS, HEAD_BYTES = 4, 4 * MIB
+MAX_MODELS, HEAD_BYTES = 4, 4 * MIB
 #: Until the run has a model, a message may need at most this share of the memory (a quarter). A
 #: message is copied when it arrives, and again when it is published or rejected.
 FIRST_PART = 4
@@ -106,7 +106,7 @@ class Intake:
     def fit(self, model: Envelope) -> None:
         """Set the limits for updates of this model."""
         self._why = ""
-        self._largest = MOST_MODELS * model.size + HEAD_BYTES
+        self._largest = MAX_MODELS * model.size + HEAD_BYTES
         # Assume that all updates have the largest allowed size.
         fit = max(2, min(MAX_PREFETCH, MAX_PREFETCH_BYTES // self._largest))
         # Subtract one for the update that is being aggregated.

@@ -46,7 +46,7 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.observers.progress import Progress
-from fluffle.aggregator.observers.status import Glimpses
+from fluffle.aggregator.observers.status import StatusObserver
 from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
 from fluffle.broker import AggregatorPort, Delivery, Envelope
@@ -103,7 +103,7 @@ class Leader:
         self._observers: tuple[Observer, ...] = (
             Progress(coordinator, run.now),
             *([self._traces] if self._traces else []),
-            Glimpses(coordinator, self.presence, port, run),
+            StatusObserver(coordinator, self.presence, port, run),
             *observers,
         )
         self._said_what_decides = False

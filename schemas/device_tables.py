@@ -17,8 +17,8 @@ from pydantic import AfterValidator, Field, ValidationInfo
 from fluffle.schemas.aggregation import STORED
 
 #: The largest number of values in one table.
-MOST_NUMBERS = 400_000
-_MOST_CHARACTERS = 24 * MOST_NUMBERS
+MAX_NUMBERS = 400_000
+_MAX_CHARACTERS = 24 * MAX_NUMBERS
 
 #: The columns of a trace. ``start`` and ``end`` are times in seconds.
 TRACE_COLUMNS = ("client", "start", "end")
@@ -91,9 +91,9 @@ def _checked(name: str, fits: Callable[[Row], bool]) -> Callable[[str, Validatio
             raise ValueError(
                 f"{name}: {error}. In an experiment file, write the path of a CSV file"
             ) from None
-        if sum(map(len, rows)) > MOST_NUMBERS:
+        if sum(map(len, rows)) > MAX_NUMBERS:
             raise ValueError(
-                f"{name}: the table has more than {MOST_NUMBERS:,} numbers, which is the limit"
+                f"{name}: the table has more than {MAX_NUMBERS:,} numbers, which is the limit"
             )
         for number, row in enumerate(rows, 1):
             if not fits(row):
@@ -107,9 +107,9 @@ def _checked(name: str, fits: Callable[[Row], bool]) -> Callable[[str, Validatio
 
 #: In an experiment file, the path of a CSV. In messages, rows of client, start, end.
 Trace = Annotated[
-    str, Field(max_length=_MOST_CHARACTERS), AfterValidator(_checked("devices.trace", is_span))
+    str, Field(max_length=_MAX_CHARACTERS), AfterValidator(_checked("devices.trace", is_span))
 ]
 #: In an experiment file, the path of a CSV. In messages, rows of ``HARDWARE_COLUMNS``.
 HardwareTable = Annotated[
-    str, Field(max_length=_MOST_CHARACTERS), AfterValidator(_checked("devices.hardware", is_device))
+    str, Field(max_length=_MAX_CHARACTERS), AfterValidator(_checked("devices.hardware", is_device))
 ]

@@ -26,7 +26,7 @@ Slots = Annotated[int, Field(ge=0, le=100_000)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,199}$")]
 Text = Annotated[str, Field(max_length=2000)]
 #: The largest number of entries in a map of a message, such as its metrics.
-MOST_METRICS = 64
+MAX_METRICS = 64
 #: A metric's name has only characters that are safe in terminals, table heads and drawings. The
 #: name does not begin like a formula in a spreadsheet.
 _METRIC_NAME = re.compile(r"\w[\w .,:;@%/()+*^~#-]{0,63}")
@@ -45,9 +45,9 @@ def _checked_name(name: str) -> str:
 MetricName = Annotated[str, AfterValidator(_checked_name)]
 #: The largest absolute value of a metric. Only a training that diverged has metrics above this
 #: value.
-MOST_METRIC = 1e30
-Metric = Annotated[FiniteFloat, Field(ge=-MOST_METRIC, le=MOST_METRIC)]
-Metrics = Annotated[dict[MetricName, Metric], Field(max_length=MOST_METRICS)]
+MAX_METRIC = 1e30
+Metric = Annotated[FiniteFloat, Field(ge=-MAX_METRIC, le=MAX_METRIC)]
+Metrics = Annotated[dict[MetricName, Metric], Field(max_length=MAX_METRICS)]
 #: The name of a client's state after a training. The name is empty before the client's first
 #: training.
 StateName = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
@@ -370,7 +370,7 @@ def _member_name(line: str) -> tuple[str, str]:
     return update_id, client
 
 
-@lru_cache(maxsize=MOST_METRICS)
+@lru_cache(maxsize=MAX_METRICS)
 def metric_name(text: str) -> str:
     """Returns this text in a form that messages allow as the name of a metric."""
     return re.sub(r"^\W|[^\w .,:;@%/()+*^~#-]", "_", text)[:64] or "_"

@@ -1,7 +1,7 @@
 """A glimpse: the present state of a run, sent by its leader for display only.
 
-Glimpses may arrive late or get lost. This does no harm: each glimpse contains the whole state, and
-no decision depends on glimpses.
+StatusObserver may arrive late or get lost. This does no harm: each glimpse contains the whole
+state, and no decision depends on glimpses.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from fluffle.schemas.messages import Count, Metrics, Seconds
 
 #: A glimpse names at most this many turns, and at most this many workers. The other turns and
 #: workers are only counted.
-MOST_NAMED = 20
+MAX_NAMED = 20
 #: The largest size of a glimpse.
-MOST_BYTES = 64 * 1024
+MAX_BYTES = 64 * 1024
 
 _Text = Annotated[str, Field(max_length=400)]
 _Moment = Annotated[float, Field(ge=0, le=1e12)]
@@ -38,7 +38,7 @@ class OpenTurn(_Part):
     worker: _Text | None = None
 
 
-class Present(_Part):
+class Participant(_Part):
     """A connected worker or site."""
 
     name: _Text
@@ -54,8 +54,8 @@ class Depth(_Part):
     consumers: Count | None = None
 
 
-class Glimpse(_Part):
-    """The state of a run at one moment, for display. ``MOST_NAMED`` limits its size."""
+class RunStatus(_Part):
+    """The state of a run at one moment, for display. ``MAX_NAMED`` limits its size."""
 
     run_id: _Text
     #: A number that grows with every start of an aggregator. The number identifies the process that
@@ -91,17 +91,17 @@ class Glimpse(_Part):
     #: The number of open turns; None if only sites train. ``turns`` names the oldest open turns.
     in_flight: Count | None
     concurrency: Count | None
-    turns: Annotated[list[OpenTurn], Field(max_length=MOST_NAMED)]
+    turns: Annotated[list[OpenTurn], Field(max_length=MAX_NAMED)]
     #: The number of connected workers, and the number of their slots. ``present`` names the most
     #: recently active workers.
     workers: Count
     slots: Count
-    present: Annotated[list[Present], Field(max_length=MOST_NAMED)]
+    present: Annotated[list[Participant], Field(max_length=MAX_NAMED)]
     #: The last evaluation.
     evaluated_version: Count | None = None
     metrics: Metrics = Field(default_factory=dict)
     #: The queues of the federation, as last seen by the leader.
-    depths: dict[_Text, Depth] = Field(default_factory=dict, max_length=MOST_NAMED)
+    depths: dict[_Text, Depth] = Field(default_factory=dict, max_length=MAX_NAMED)
     #: A problem with the broker; empty if there is none.
     broker: _Text = ""
 
@@ -110,11 +110,11 @@ class Glimpse(_Part):
         return self.model_dump_json().encode()
 
 
-def glimpse_of(body: bytes) -> Glimpse | None:
+def glimpse_of(body: bytes) -> RunStatus | None:
     """Returns the state of a run from these bytes; None if this release cannot read them."""
-    if len(body) > MOST_BYTES:
+    if len(body) > MAX_BYTES:
         return None
     try:
-        return Glimpse.model_validate_json(body)
+        return RunStatus.model_validate_json(body)
     except ValidationError:
         return None

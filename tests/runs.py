@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.effects import Fold, MakeVersion
+from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, Experiment, RunStamp
 
@@ -47,7 +47,7 @@ def write_run(
     ledger.lead()
     for version, made_s in MADE_S.items():
         folds = [
-            Fold(
+            UpdateRecord(
                 **{"update_id": f"run:{turn}:{client}", "client": client, "turn": turn},
                 **{"base_version": base, "staleness": stale, "examples": 10, "worker": worker},
                 **{"slot_s": response_s, "received_bytes": BYTES_DOWN},

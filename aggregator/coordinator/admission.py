@@ -79,7 +79,7 @@ SENDER_CHECKS: Sequence[tuple[str, Callable[[FromWorker, str | None, Collection[
 
 
 @dataclass(slots=True)
-class Admitted:
+class AdmittedUpdate:
     """An update that passed the checks. The client's steps, such as compression, are already
     reversed.
     """
@@ -118,7 +118,7 @@ class UpdateAdmission:
 
     def judge(
         self, update: ClientUpdate, version: int, running: bool, buffer: Buffer, turns: Turns
-    ) -> Admitted | str:
+    ) -> AdmittedUpdate | str:
         """Returns the update if the next version may use it. Otherwise, returns the reason."""
         rules, model = self.rules, buffer.model
         if reason := self._breaks_rules(update, version, buffer.expected):
@@ -140,7 +140,7 @@ class UpdateAdmission:
                 return "too_long"
         if not update.client.isdecimal():
             self.residents[update.client] = update.base_version
-        return Admitted(update, norms)
+        return AdmittedUpdate(update, norms)
 
     def _breaks_rules(self, update: ClientUpdate, version: int, expected: Spec) -> str | None:
         """Returns the reason for a rejection, if it is known without reading the values."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-from fluffle.aggregator.coordinator.effects import Checkpoint, Fold
+from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.selection import client_order
 from fluffle.aggregator.strategies.base import (
     State,
@@ -49,7 +49,7 @@ class Buffer:
         self._in_client_order = in_client_order
         self._waiting = {update.update_id: update for update in checkpoint.waiting}
         self._recorded = list(checkpoint.buffered)
-        self._fresh: list[Fold] = []
+        self._fresh: list[UpdateRecord] = []
         self._quorum = quorum
         self._examples = sum(fold.examples for fold in self._recorded)
         self._clients = {fold.client for fold in self._recorded}
@@ -58,7 +58,7 @@ class Buffer:
         self._unsummed: list[tuple[ClientUpdate, int]] = []
         self._together = 1
         #: The updates of the last version.
-        self.closed: list[Fold] = []
+        self.closed: list[UpdateRecord] = []
         #: The global model. Empty before version 0.
         self.model: Tensors = {}
         #: The tensors that an update must contain. Empty before version 0.
@@ -119,7 +119,7 @@ class Buffer:
         size = sum(DTYPES[dtype].itemsize * math.prod(s) for dtype, s in self.expected.values())
         self._together = _TOGETHER_BYTES // max(1, size)
 
-    def add(self, update: ClientUpdate, fold: Fold) -> None:
+    def add(self, update: ClientUpdate, fold: UpdateRecord) -> None:
         """Add an update to the buffer."""
         self._fresh.append(fold)
         self._examples += fold.examples
@@ -169,7 +169,7 @@ class Buffer:
         assert self._masked is not None
         self._state = self._masked.unmask(self.state, masks)
 
-    def record(self) -> list[Fold]:
+    def record(self) -> list[UpdateRecord]:
         """Returns the updates that the ledger has not recorded yet. The caller must record them,
         because the buffer does not return them again.
         """
@@ -177,7 +177,9 @@ class Buffer:
         self._recorded += fresh
         return fresh
 
-    def step(self, evaluations: Sequence[tuple[int, Mapping[str, float]]] = ()) -> list[Fold]:
+    def step(
+        self, evaluations: Sequence[tuple[int, Mapping[str, float]]] = ()
+    ) -> list[UpdateRecord]:
         """Make the next version, and empty the buffer. Returns the updates that the ledger has
         not recorded yet.
 
@@ -192,13 +194,13 @@ class Buffer:
         self.model = model_of(self._state)
         return self._clear()
 
-    def abandon(self) -> list[Fold]:
+    def abandon(self) -> list[UpdateRecord]:
         """Empty the buffer at the end of the run, without a new version. Returns the updates
         that the ledger has not recorded yet.
         """
         return self._clear()
 
-    def _clear(self) -> list[Fold]:
+    def _clear(self) -> list[UpdateRecord]:
         fresh, self._fresh, self._recorded, self._waiting = self._fresh, [], [], {}
         self._unsummed = []
         self._examples, self._clients = 0, set()

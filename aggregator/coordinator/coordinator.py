@@ -77,7 +77,6 @@ from fluffle.aggregator.coordinator.effects import (
     Duplicate,
     Effect,
     Finish,
-    Fold,
     Hold,
     MakeVersion,
     Publish,
@@ -87,8 +86,9 @@ from fluffle.aggregator.coordinator.effects import (
     Reject,
     SaveBuffer,
     Unmask,
+    UpdateRecord,
 )
-from fluffle.aggregator.coordinator.failures import MOST_FAILURES, FailuresInARow
+from fluffle.aggregator.coordinator.failures import MAX_FAILURES, FailuresInARow
 from fluffle.aggregator.coordinator.reasons import ADVICE, OF_THE_MODEL, OF_THE_TRAINING, REASONS
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.stopping import Stopping
@@ -176,7 +176,7 @@ class Coordinator:
         self._failures = FailuresInARow(experiment.concurrency)
         # Allow more rejections in a row than failures in a row, because a few rejections may all
         # come from attackers.
-        self._rejections = FailuresInARow(MOST_FAILURES)
+        self._rejections = FailuresInARow(MAX_FAILURES)
         self._attempt = checkpoint.attempt
         self._extensions = 0
         self._resident_failed = False
@@ -309,10 +309,10 @@ class Coordinator:
         yield Hold(update.update_id)
         self.turns.close(update.update_id)
         weights = {name: array.copy() for name, array in update.tensors.items()}
-        yield from self._make_first_version(weights, [Fold.of(update, 0)], now)
+        yield from self._make_first_version(weights, [UpdateRecord.of(update, 0)], now)
 
     def _make_first_version(
-        self, weights: Tensors, folds: list[Fold], now: float
+        self, weights: Tensors, folds: list[UpdateRecord], now: float
     ) -> Iterator[Effect]:
         self.buffer.start(weights)
         self.phase = "running"
@@ -340,7 +340,7 @@ class Coordinator:
         self._rejections.clear()
         self.turns.contributed(update)
         staleness = self.version - update.base_version
-        self.buffer.add(update, Fold.of(update, staleness, verdict.norms))
+        self.buffer.add(update, UpdateRecord.of(update, staleness, verdict.norms))
         self._timers.hold(now)
         if self._is_due():
             usual = self.experiment.aggregation.trigger == UPDATES

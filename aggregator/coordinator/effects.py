@@ -18,7 +18,7 @@ from fluffle.schemas import (
 
 
 @dataclass(slots=True)
-class Fold:
+class UpdateRecord:
     """The facts that the ledger stores about an update that was added to the buffer. The ledger
     does not store the update's tensors.
     """
@@ -103,7 +103,7 @@ class MakeVersion:
     state: State
     closed_by: str
     #: The updates that the ledger has not recorded yet.
-    folds: Sequence[Fold]
+    folds: Sequence[UpdateRecord]
     #: The number of the next turn.
     turn: int
     #: Versions whose evaluations the strategy has received since the last version.
@@ -117,7 +117,7 @@ class SaveBuffer:
     """Make a partial checkpoint. Store the open buffer, then ack the buffer's updates."""
 
     state: State
-    folds: Sequence[Fold]
+    folds: Sequence[UpdateRecord]
     #: Updates that will be aggregated when the buffer closes, in the order of their clients. Only
     #: deterministic cohorts have such updates.
     waiting: Sequence[ClientUpdate]
@@ -174,7 +174,7 @@ class Finish:
 
     status: str
     detail: str
-    unused: Sequence[Fold]
+    unused: Sequence[UpdateRecord]
 
 
 Effect = (
@@ -206,7 +206,7 @@ class Checkpoint:
     #: The number of updates in all versions.
     updates: int = 0
     #: Updates of the open buffer that a partial checkpoint contains.
-    buffered: list[Fold] = field(default_factory=list)
+    buffered: list[UpdateRecord] = field(default_factory=list)
     waiting: list[ClientUpdate] = field(default_factory=list)
     #: For each client, the name of the state from which the client continues. Empty if clients keep
     #: no state.
@@ -220,10 +220,10 @@ class Checkpoint:
     #: The duration of the run before the aggregator started this time, in seconds.
     elapsed_s: float = 0.0
     #: The updates of each of the last versions, oldest first.
-    recent: list[list[Fold]] = field(default_factory=list)
+    recent: list[list[UpdateRecord]] = field(default_factory=list)
     #: Every version with its updates, in order, for selections that learn. This iterator can be
     #: read only once.
-    history: Iterable[tuple[int, list[Fold]]] = ()
+    history: Iterable[tuple[int, list[UpdateRecord]]] = ()
     #: ``unheard``: the evaluations that the strategy has not received yet, by version. ``heard``:
     #: the newest version whose evaluation the strategy has received or will receive.
     unheard: list[tuple[int, dict[str, float]]] = field(default_factory=list)

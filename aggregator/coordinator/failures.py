@@ -5,7 +5,7 @@ from __future__ import annotations
 #: A run ends after a certain number of failures in a row: the number of clients that may train at
 #: the same time. But the run never ends after fewer failures than the first number here, and always
 #: ends after the second number.
-LEAST_FAILURES, MOST_FAILURES = 3, 30
+LEAST_FAILURES, MAX_FAILURES = 3, 30
 
 
 class FailuresInARow:
@@ -13,7 +13,7 @@ class FailuresInARow:
 
     def __init__(self, concurrency: int) -> None:
         self.count = 0
-        self._enough = max(LEAST_FAILURES, min(concurrency, MOST_FAILURES))
+        self._enough = max(LEAST_FAILURES, min(concurrency, MAX_FAILURES))
         #: The number of the turn with the first of these failures.
         self._since = 0
 

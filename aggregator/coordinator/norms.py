@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.coordinator.effects import Fold
+from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.strategies.fold import Sum, blocks, squared_norm
 from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
@@ -169,7 +169,9 @@ class Recent:
     of examples that a new update may have.
     """
 
-    def __init__(self, table: AdmissionTable, versions: Iterable[Sequence[Fold]] = ()) -> None:
+    def __init__(
+        self, table: AdmissionTable, versions: Iterable[Sequence[UpdateRecord]] = ()
+    ) -> None:
         """``versions``: the updates of each version, oldest version first. Only the last
         ``VERSIONS`` versions count.
         """
@@ -179,7 +181,7 @@ class Recent:
         self._limits: dict[str, float] = {}
         self._model_length: float | None = None
 
-    def add(self, folds: Sequence[Fold]) -> None:
+    def add(self, folds: Sequence[UpdateRecord]) -> None:
         """Add the updates of a new version."""
         self._versions.append(_columns([fold for fold in folds if fold.turn > 0]))
         self._limits.clear()
@@ -230,7 +232,7 @@ class Recent:
         return float(np.median(np.concatenate(known))) if sum(map(len, known)) >= ENOUGH else None
 
 
-def _columns(folds: Sequence[Fold]) -> dict[str, Sum]:
+def _columns(folds: Sequence[UpdateRecord]) -> dict[str, Sum]:
     """Returns the updates' numbers of examples, and their norms for each group of tensors."""
     columns: dict[str, list[float]] = {_EXAMPLES: [fold.examples for fold in folds]}
     for fold in folds:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.effects import Fold
+from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.mechanisms.noise import uniforms
 from fluffle.aggregator.selections.base import Counted, Moment, Selection, learns
 from fluffle.aggregator.selections.registry import make_selection
@@ -41,7 +41,7 @@ class Selector:
         experiment: Experiment,
         selection: Selection | None = None,
         arrival: Arrival | None = None,
-        duration: Callable[[Fold], float] = lambda fold: fold.train_s,
+        duration: Callable[[UpdateRecord], float] = lambda fold: fold.train_s,
         absent: Callable[[float], Container[str]] | None = None,
     ) -> None:
         """selection: the rule for choosing clients. Default: the experiment's selection. arrival: a
@@ -79,7 +79,7 @@ class Selector:
         """Whether the selection learns from the updates of each version."""
         return learns(self._selection)
 
-    def observe(self, version: int, folds: Iterable[Fold]) -> None:
+    def observe(self, version: int, folds: Iterable[UpdateRecord]) -> None:
         """Pass the updates of a new version to the selection."""
         self._nobody_until = -NEVER
         if self.learns:
@@ -155,7 +155,7 @@ class Selector:
             times = (self._arrival(client, now) for client in clients)
             self._nobody_until = min(self._nobody_until, *times, NEVER)
 
-    def _counted(self, version: int, fold: Fold) -> Counted:
+    def _counted(self, version: int, fold: UpdateRecord) -> Counted:
         return Counted(
             fold.client,
             version,

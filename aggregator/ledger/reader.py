@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from fluffle.aggregator.coordinator.effects import Checkpoint, Fold
+from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.norms import VERSIONS
 from fluffle.aggregator.ledger.client_cache import read_entries
 from fluffle.aggregator.ledger.folds import buffered_folds, version_folds
@@ -23,7 +23,7 @@ from fluffle.schemas.messages import state_name
 
 LEDGER = "ledger.sqlite"
 #: An aggregator never publishes an attempt with a larger number.
-_MOST_ATTEMPTS = 2**31
+_MAX_ATTEMPTS = 2**31
 
 
 class NoRun(UserError):
@@ -240,11 +240,11 @@ class LedgerReader:
             "SELECT COALESCE(MAX(turn), 0) FROM updates WHERE client GLOB '*[^0-9]*'"
             " AND disposition = 'unused' AND base_version = ? AND turn < ?",
             checkpoint.version,
-            _MOST_ATTEMPTS,
+            _MAX_ATTEMPTS,
         )
         return checkpoint
 
-    def history(self) -> Iterator[tuple[int, list[Fold]]]:
+    def history(self) -> Iterator[tuple[int, list[UpdateRecord]]]:
         """Yields every version together with its updates, in order. Only one version is in
         memory at a time.
         """

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from fluffle.aggregator.coordinator.effects import Checkpoint, Fold, MakeVersion, SaveBuffer
+from fluffle.aggregator.coordinator.effects import Checkpoint, MakeVersion, SaveBuffer, UpdateRecord
 from fluffle.aggregator.ledger.archive import Archive, Place
 from fluffle.aggregator.ledger.client_cache import PREFIX, CacheFiles
 from fluffle.aggregator.ledger.folds import insert_folds
@@ -33,13 +33,13 @@ __all__ = ["Ledger", "StaleLeader"]
 
 #: How many rejected messages get their own row, for each reason and sender. Further messages are
 #: only counted. The limit is for each sender, so one sender cannot use up the rows of others.
-MOST_REJECTIONS = 10_000
+MAX_REJECTIONS = 10_000
 #: How many failures of a sender get their own row in one epoch. The first limit applies to failures
 #: of requested trainings, the second limit to all other failures. Further failures are only
 #: counted, in the client's last row.
-MOST_ASKED, MOST_UNASKED = 10_000, 1000
+MAX_ASKED, MAX_UNASKED = 10_000, 1000
 #: The largest number of evaluators of one version.
-MOST_EVALUATORS = 8
+MAX_EVALUATORS = 8
 
 
 class Ledger(RunEntry):
@@ -176,7 +176,7 @@ class Ledger(RunEntry):
                     grouped = "SELECT reason, sender, COUNT(*) FROM rejections GROUP BY 1, 2"
                     rows = self.query(grouped)
                     self._rejections = Counter({(why, who): count for why, who, count in rows})
-                if self._rejections[reason, sender] >= MOST_REJECTIONS:
+                if self._rejections[reason, sender] >= MAX_REJECTIONS:
                     message_sha256, message_id = f"more:{reason}:{sender}", ""
                 else:
                     self._rejections[reason, sender] += 1
@@ -205,7 +205,7 @@ class Ledger(RunEntry):
     def record_failure(
         self, failure: ClientFailed, asked: bool = True, again: bool = False, sender: str = ""
     ) -> None:
-        """Record a failed training. After ``MOST_ASKED`` or ``MOST_UNASKED`` failures of this
+        """Record a failed training. After ``MAX_ASKED`` or ``MAX_UNASKED`` failures of this
         sender, further failures are only counted.
 
         ``again`` and ``sender`` are the same as in ``record_rejection``.
@@ -217,7 +217,7 @@ class Ledger(RunEntry):
             if self.query(known, failure.update_id):
                 return
             ((before,),) = self.query(last, failure.client)
-            most = MOST_ASKED if asked else MOST_UNASKED
+            most = MAX_ASKED if asked else MAX_UNASKED
             if before is None or self._failures[sender, asked] < most:
                 self._failures[sender, asked] += 1
                 self._db.execute(
@@ -240,7 +240,7 @@ class Ledger(RunEntry):
         be many, so the number of evaluators of a version is limited.
         """
         others = "evaluations WHERE version = ? AND worker != ?"
-        return self.count(others, version, worker) < MOST_EVALUATORS
+        return self.count(others, version, worker) < MAX_EVALUATORS
 
     def record_evaluation(
         self, evaluation: Evaluation, elapsed_s: float, heard: bool = False
@@ -280,7 +280,7 @@ class Ledger(RunEntry):
             self._add_traffic(where, traffic)
 
     def finish(
-        self, status: str, detail: str, unused: Sequence[Fold], sizes: Mapping[str, int],
+        self, status: str, detail: str, unused: Sequence[UpdateRecord], sizes: Mapping[str, int],
         elapsed_s: float,
     ) -> None:  # fmt: skip
         """Record the end of the run. unused: the updates of the unfinished buffer."""
@@ -314,7 +314,7 @@ class Ledger(RunEntry):
         return {} if self._archive is None else self._archive.sync()
 
     def _add_folds(
-        self, folds: Sequence[Fold], sizes: Mapping[str, int], places: Mapping[str, Place]
+        self, folds: Sequence[UpdateRecord], sizes: Mapping[str, int], places: Mapping[str, Place]
     ) -> None:
         position = self.count("updates WHERE version IS NULL AND disposition = 'buffered'")
         insert_folds(self._db, folds, position, sizes)

@@ -22,7 +22,7 @@ LINES, EVERY_S = 10, 30.0
 SILENT_S = 60.0
 #: The number of names that are remembered. A real federation has fewer names, but an attacker may
 #: send more names.
-MOST = 10_000
+MAX_REMEMBERED = 10_000
 
 
 class Presence:
@@ -73,7 +73,7 @@ class Presence:
 
     def saw(self, client: str) -> None:
         """Record that a message of this client has arrived."""
-        if client in self.last_heard or len(self.last_heard) < MOST:
+        if client in self.last_heard or len(self.last_heard) < MAX_REMEMBERED:
             self.last_heard[client] = time.time()
 
     def hear(self, event: Event) -> None:
@@ -83,17 +83,17 @@ class Presence:
         self.saw(event.worker)
         if event.kind == "unable":
             why = event.reason or "the worker gave no reason"
-            if self._unable.get(event.worker) != why and len(self._unable) < MOST:
+            if self._unable.get(event.worker) != why and len(self._unable) < MAX_REMEMBERED:
                 self._unable[event.worker] = why
                 said = f"worker {event.worker} cannot take part: {why}"
                 _log.warning(said, extra={"kind": "unable"})
         elif event.kind == "left":
             if self._slots.pop(event.worker, None) is not None:
                 self._tell(f"worker {event.worker} left")
-        elif event.worker in self._slots or len(self._slots) < MOST:
+        elif event.worker in self._slots or len(self._slots) < MAX_REMEMBERED:
             slots, before = event.slots or 1, self._slots.pop(event.worker, None)
             self._slots[event.worker] = slots
-            has_room = event.client in self._trainers or len(self._trainers) < MOST
+            has_room = event.client in self._trainers or len(self._trainers) < MAX_REMEMBERED
             if event.kind == "training" and event.client is not None and has_room:
                 self._trainers[event.client] = event.worker, self._clock()
             if before != slots:

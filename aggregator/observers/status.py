@@ -20,14 +20,14 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.triggers.base import Held
 from fluffle.broker import AggregatorPort
 from fluffle.schemas import Experiment
-from fluffle.schemas.run_status import MOST_NAMED, Depth, Glimpse, OpenTurn, Present
+from fluffle.schemas.run_status import MAX_NAMED, Depth, OpenTurn, Participant, RunStatus
 
 LIVE = "live.json"
 #: The time between two glimpses, in real seconds.
 EVERY_S = 1.0
 
 
-class Glimpses(Observer):
+class StatusObserver(Observer):
     """Writes short summaries of the run's state (*glimpses*), which status displays read."""
 
     def __init__(
@@ -60,14 +60,14 @@ class Glimpses(Observer):
         with suppress(OSError):
             self._file.unlink()
 
-    def now(self) -> Glimpse:
+    def now(self) -> RunStatus:
         """Returns the present state of the run."""
         coordinator, presence, now = self._coordinator, self._presence, self._run.now()
         experiment, held = coordinator.experiment, coordinator.buffer.held
         turns, pooled = coordinator.turns.open, experiment.task.clients > 0
         filled, goal = _filling(experiment, held)
         evaluated, trouble = coordinator.evaluated, self._port.waits()
-        return Glimpse.model_construct(
+        return RunStatus.model_construct(
             run_id=coordinator.run.run_id,
             epoch=coordinator.run.epoch,
             at=time.time(),
@@ -96,13 +96,13 @@ class Glimpses(Observer):
                     for_s=max(0.0, now - issued),
                     worker=presence.trainer_of(turn.client, issued),
                 )
-                for turn, issued in islice(turns.values(), MOST_NAMED)
+                for turn, issued in islice(turns.values(), MAX_NAMED)
             ],
             workers=presence.workers,
             slots=presence.slots,
             present=[
-                Present.model_construct(name=name, slots=slots, heard_at=heard)
-                for name, slots, heard in presence.newest(MOST_NAMED)
+                Participant.model_construct(name=name, slots=slots, heard_at=heard)
+                for name, slots, heard in presence.newest(MAX_NAMED)
             ],
             evaluated_version=evaluated.version if evaluated else None,
             metrics=dict(evaluated.metrics) if evaluated else {},

@@ -70,7 +70,7 @@ _log = logging.getLogger(__name__)
 #: in bytes is at least four times the size of the last copy. The log has room for two copies and
 #: the entries between them.
 COPY_ENTRIES, COPY_BYTES = 10_000, 64 * MIB
-LARGEST_COPY, MOST_BETWEEN = LEDGER_MAX_BYTES // 4, LEDGER_MAX_BYTES // 8 * 3
+LARGEST_COPY, MAX_BETWEEN = LEDGER_MAX_BYTES // 4, LEDGER_MAX_BYTES // 8 * 3
 #: How many times a host tries to lead. An attempt can fail, because the earlier leader appends
 #: entries until it notices that another host has replaced it.
 _TRIES = 5
@@ -210,7 +210,7 @@ class Replica:
         method between transactions.
         """
         entries, size = self._since or (COPY_ENTRIES, 0)
-        most = min(max(COPY_BYTES, 4 * self._copy_bytes), MOST_BETWEEN)
+        most = min(max(COPY_BYTES, 4 * self._copy_bytes), MAX_BETWEEN)
         if (entries >= COPY_ENTRIES or size >= most) and not self._copy():
             raise StaleLeader("another aggregator leads now")
 

@@ -9,10 +9,10 @@ import sqlite3
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader
 from fluffle.aggregator.ledger.seal import changed
 from fluffle.aggregator.verify import checks, files
-from fluffle.aggregator.verify.replay import Replayed, replay
+from fluffle.aggregator.verify.replay import ReplayResult, replay
 from fluffle.base.errors import describe
 
-__all__ = ["CHECKS", "Replayed", "replay", "verify"]
+__all__ = ["CHECKS", "ReplayResult", "replay", "verify"]
 
 #: The checks run in this order, because a problem from an early check may also explain problems
 #: from later checks.

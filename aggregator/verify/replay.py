@@ -45,7 +45,7 @@ class Wrong(Exception):
 
 
 @dataclass
-class Replayed:
+class ReplayResult:
     """The result of a replay."""
 
     versions: int = 0
@@ -79,7 +79,7 @@ class Replayed:
         )
 
 
-def replay(ledger: LedgerReader) -> Replayed:
+def replay(ledger: LedgerReader) -> ReplayResult:
     """Recompute all versions of the run from the stored updates. Raises: UserError if the run
     stored no updates.
     """
@@ -96,7 +96,7 @@ def replay(ledger: LedgerReader) -> Replayed:
             "it starts with aggregation.keep_updates = true"
         )
     _refuse_two_rules(ledger, experiment)
-    done = Replayed()
+    done = ReplayResult()
     made_on = json.loads(ledger.meta["arithmetic"])
     if made_on != [arithmetic()]:
         done.elsewhere = " and ".join(made_on)
@@ -130,7 +130,7 @@ def _refuse_two_rules(ledger: LedgerReader, experiment: Experiment) -> None:
 
 
 def _replay(
-    ledger: LedgerReader, experiment: Experiment, strategy: Strategy, done: Replayed
+    ledger: LedgerReader, experiment: Experiment, strategy: Strategy, done: ReplayResult
 ) -> None:
     state: State = {}
     versions = ledger.query("SELECT version, weights_sha256, file FROM versions ORDER BY version")
@@ -179,7 +179,7 @@ def _folded(
 
 
 def _updates(
-    ledger: LedgerReader, done: Replayed, where: str, *parameters: object
+    ledger: LedgerReader, done: ReplayResult, where: str, *parameters: object
 ) -> Iterator[tuple[ClientUpdate, int]]:
     """The archived updates of a buffer with their staleness. Only one update is in memory at a
     time.
@@ -218,7 +218,7 @@ def _updates(
 
 
 def _compare(
-    ledger: LedgerReader, done: Replayed, version: int, sha256: str, file: str, model: Tensors
+    ledger: LedgerReader, done: ReplayResult, version: int, sha256: str, file: str, model: Tensors
 ) -> None:
     """Compare a version with its record. Raises: ``Wrong`` if there is a difference that is not
     allowed.

@@ -10,12 +10,12 @@ Settings = dict[str, Any]
 
 CLIENTS = 100
 #: A run ends without success after this many counted updates, or this many virtual minutes.
-MOST_UPDATES, MOST_MINUTES = 1500, 20.0
+MAX_UPDATES, MAX_MINUTES = 1500, 20.0
 #: The size of the buffer, in updates, for all methods that have a buffer.
 K = 10
 
 COMMON: dict[str, Any] = {
-    "experiment": {"target_accuracy": 0.8, "max_minutes": MOST_MINUTES},
+    "experiment": {"target_accuracy": 0.8, "max_minutes": MAX_MINUTES},
     "task": {"name": "digits-lr", "clients": CLIENTS, "validation": 0.0},
     "training": {"epochs": 1, "batch_size": 5, "optimizer": "sgd"},
     "aggregation": {"deadline_s": 100_000.0},
@@ -70,7 +70,7 @@ def cohort(in_flight: int, over: float) -> Settings:
         **{"aggregation.strategy": "fedavg", "participation.mode": "cohort"},
         **{"participation.sampling_rate": wanted / CLIENTS},
         **{"participation.over_selection": min(over, in_flight / wanted)},
-        **{"experiment.versions": MOST_UPDATES // wanted},
+        **{"experiment.versions": MAX_UPDATES // wanted},
     }
 
 
@@ -78,14 +78,14 @@ def buffered(strategy: str) -> Callable[[int], Settings]:
     """Returns the settings for a version after every K updates."""
     return lambda in_flight: {
         **{"aggregation.strategy": strategy, "aggregation.quorum": K},
-        **{"participation.concurrency": in_flight, "experiment.versions": MOST_UPDATES // K},
+        **{"participation.concurrency": in_flight, "experiment.versions": MAX_UPDATES // K},
     }
 
 
 def one_by_one(strategy: str, more: Callable[[int], Settings]) -> Callable[[int], Settings]:
     """Returns the settings for a version after every update."""
     return lambda in_flight: {
-        **{"aggregation.strategy": strategy, "experiment.versions": MOST_UPDATES},
+        **{"aggregation.strategy": strategy, "experiment.versions": MAX_UPDATES},
         **{"participation.concurrency": in_flight, **more(in_flight)},
     }
 

@@ -31,7 +31,7 @@ from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.interface import Job, TrainingResult
 
 ROOT = Path(__file__).parents[2]
 SHAPES = {
@@ -55,10 +55,10 @@ class Nothing:
         """Returns the prepared weights of version 0."""
         return {name: array * 0 for name, array in self._results[0].items()}
 
-    def train(self, base: Any, job: Job, stop: Any = None) -> Trained:
+    def train(self, base: Any, job: Job, stop: Any = None) -> TrainingResult:
         """Returns the prepared result for this client."""
         which = int(job.client) % len(self._results)
-        return Trained(self._results[which], 60, {"loss": 1.0, "accuracy": 0.5})
+        return TrainingResult(self._results[which], 60, {"loss": 1.0, "accuracy": 0.5})
 
     def evaluate(self, *weights: Any, **how: Any) -> Any:
         """Returns the same metrics for every version."""

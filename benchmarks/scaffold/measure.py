@@ -28,7 +28,7 @@ from sweep import reached, sweep
 HERE = Path(__file__).parent
 RESULTS = HERE / "results.jsonl"
 RUNS = HERE.parents[1] / "runs" / "scaffold"
-TARGET, MOST_ROUNDS = 0.87, 400
+TARGET, MAX_ROUNDS = 0.87, 400
 #: Four of twenty clients train in each round. Each client has one or two digits, so a round has
 #: about a third of the classes, as in the paper.
 CLIENTS, SAMPLED = 20, 0.2
@@ -77,7 +77,7 @@ def document(cell: Cell, learning_rate: float, seed: int) -> dict[str, Any]:
     whole = cell.method == "SGD"
     scaffold = cell.method == "SCAFFOLD"
     return {
-        "experiment": {"versions": MOST_ROUNDS, "seed": seed, "target_accuracy": TARGET},
+        "experiment": {"versions": MAX_ROUNDS, "seed": seed, "target_accuracy": TARGET},
         "task": {"name": "mnist-lr", "clients": CLIENTS, "validation": 0.0},
         "partition": {
             **{"kind": "similarity", "similarity": float(cell.similarity)},
@@ -155,9 +155,9 @@ def search(resume: bool) -> dict[str, float]:
 
 def mean_rounds(rows: list[dict[str, Any]]) -> float:
     """Returns the mean number of rounds over the seeds. If a run did not reach the target, its
-    number of rounds counts as ``MOST_ROUNDS`` + 1.
+    number of rounds counts as ``MAX_ROUNDS`` + 1.
     """
-    return statistics.mean(row["rounds"] or MOST_ROUNDS + 1 for row in rows)
+    return statistics.mean(row["rounds"] or MAX_ROUNDS + 1 for row in rows)
 
 
 def spread(rounds: list[int | None]) -> str:
@@ -166,7 +166,7 @@ def spread(rounds: list[int | None]) -> str:
     """
     met = [r for r in rounds if r is not None]
     if not met:
-        return f"{MOST_ROUNDS}+"
+        return f"{MAX_ROUNDS}+"
     text = f"{statistics.mean(met):.0f} ({min(met)}-{max(met)})"
     return text if len(met) == len(rounds) else f"{text}, {len(met)} of {len(rounds)}"
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.aggregator.coordinator.effects import Fold, MakeVersion
+from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.strategies.registry import make_strategy
@@ -26,11 +26,13 @@ LONG_QUORUM = 100
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 
 
-def fold_of(turn: int, version: int, clients: int) -> Fold:
+def fold_of(turn: int, version: int, clients: int) -> UpdateRecord:
     """Returns the ledger's row for a new update."""
     client = str(turn % clients)
     metrics = {"loss": 1.0, "accuracy": 0.5}
-    return Fold(f"run:{turn}:{client}", client, turn, version - 1, 0, 10, "w", metrics, 1.0, 2.0)
+    return UpdateRecord(
+        f"run:{turn}:{client}", client, turn, version - 1, 0, 10, "w", metrics, 1.0, 2.0
+    )
 
 
 def verify_s(folder: Path, updates: int) -> float:
@@ -89,7 +91,7 @@ def versions_s(folder: Path, parameters: int, versions: int, keep: bool) -> list
     return took
 
 
-def _update(fold: Fold, delta: dict[str, np.ndarray]) -> ClientUpdate:
+def _update(fold: UpdateRecord, delta: dict[str, np.ndarray]) -> ClientUpdate:
     return ClientUpdate(
         run=RUN,
         update_id=fold.update_id,

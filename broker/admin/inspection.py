@@ -19,7 +19,7 @@ from fluffle.broker.memory_queues import Newest
 from fluffle.broker.rabbitmq import envelopes
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Envelope
-from fluffle.schemas.run_status import Glimpse, glimpse_of
+from fluffle.schemas.run_status import RunStatus, glimpse_of
 
 #: If new models arrive all the time, this text says what was not read.
 NEWER = "models newer than this one"
@@ -61,13 +61,13 @@ def inspect_federation(url: str, federation: str = "fluffle") -> FederationView:
     return view
 
 
-def last_glimpse(url: str, federation: str = "fluffle") -> Glimpse | None:
+def last_glimpse(url: str, federation: str = "fluffle") -> RunStatus | None:
     """Returns the newest state of the run. The leader publishes this state for programs that show
     it. Returns None if the broker has no such state, or if this user may not read it.
 
     Raises: UserError if the URL is invalid; BrokerUnreachable; AccessRefused.
     """
-    names, seen = Topology(federation), list[Glimpse | None]()
+    names, seen = Topology(federation), list[RunStatus | None]()
     with open_session(url, names, "status") as session:
         _read_end(session, names.status.name, lambda _, body: seen.append(glimpse_of(body)))
     return next((one for one in reversed(seen) if one is not None), None)

@@ -19,7 +19,7 @@ CONTENT_TYPE = "application/msgpack"
 #: The longest expiration, 49 days. With a longer one, RabbitMQ closes the channel.
 LONGEST_MS = 2**32 - 1
 #: Limits for headers.
-MOST, LONGEST_KEY, LONGEST_VALUE = 32, 64, 512
+MAX_HEADERS, LONGEST_KEY, LONGEST_VALUE = 32, 64, 512
 
 
 def properties(
@@ -66,7 +66,7 @@ def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> E
         body,
         _text(properties.type) if ours else "",
         _text(properties.message_id),
-        dict(islice(headers.items(), MOST)),
+        dict(islice(headers.items(), MAX_HEADERS)),
         properties.user_id,
         too_large,
     )

@@ -46,7 +46,7 @@ _BIND_AGAIN_S = 5.0
 _REMEMBERED = 10_000
 #: How many updates to collect at the same time. Each update that is being collected needs an open
 #: file, and a process can usually have 1,024 open files.
-_MOST = 500
+_MAX_TRANSFERS = 500
 #: No parts can arrive during a long pause between two requests for updates. So at most this many
 #: seconds of each pause count towards the time limits for missing parts.
 _LONGEST_STEP_S = 5.0
@@ -222,7 +222,7 @@ class UpdatesInParts:
             transfer.gathered.drop()
 
     def _begin(self, key: _Key, parts: Parts) -> Transfer:
-        if len(self._transfers) >= _MOST:
+        if len(self._transfers) >= _MAX_TRANSFERS:
             without = [t for t in self._transfers.values() if not t.notices]
             if without:
                 # There are too many incomplete updates: forget one of the user who has the most of

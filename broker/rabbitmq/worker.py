@@ -23,7 +23,7 @@ from fluffle.schemas.messages import order
 
 #: The number of Linux's socket option for the speed limit, for which Python has no name. The value
 #: 2³² − 1 means that there is no limit.
-SO_MAX_PACING_RATE, _MOST_PACE = 47, 2**32 - 2
+SO_MAX_PACING_RATE, _MAX_PACE = 47, 2**32 - 2
 #: The time after which the mailbox is bound again, in seconds. The mailbox must be bound again
 #: because RabbitMQ does not report a deleted exchange.
 _BIND_AGAIN_S = 5.0
@@ -32,7 +32,7 @@ _BIND_AGAIN_S = 5.0
 #: each broken mailbox, this time is doubled.
 _DEAF_S = 10.0
 #: The longest time to which ``_DEAF_S`` grows, in seconds.
-_DEAF_MOST_S = 3600.0
+_MAX_DEAF_S = 3600.0
 #: The largest message with a turn, in bytes. Most turns have a few lines, but the turn that asks
 #: for version 0 includes a plan.
 _TURN_BYTES = MIB
@@ -92,7 +92,7 @@ class RabbitMQWorkerPort(Port):
 
     def pace(self, bytes_a_second: int) -> None:
         """Limit the speed at which updates are sent from now on (only on Linux)."""
-        rate = struct.pack("I", min(bytes_a_second, _MOST_PACE))
+        rate = struct.pack("I", min(bytes_a_second, _MAX_PACE))
 
         def limit() -> None:
             if (connection := self._publishing.connection) is not None:
@@ -185,7 +185,7 @@ class RabbitMQWorkerPort(Port):
             self._owed_since = now
         elif now - self._owed_since >= self._patience_s:
             self._owed_since = now
-            self._patience_s = min(2 * self._patience_s, _DEAF_MOST_S)
+            self._patience_s = min(2 * self._patience_s, _MAX_DEAF_S)
             return True
         return False
 

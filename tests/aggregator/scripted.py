@@ -30,7 +30,7 @@ MODEL: Tensors = {
     "non_trainable/1": np.zeros(1, np.int64),
 }
 #: More rounds of answers than any run here needs.
-MOST_ROUNDS = 300
+MAX_ROUNDS = 300
 
 
 def noise(shapes: Spec, seed: int) -> Tensors:
@@ -136,7 +136,7 @@ class Federation:
 
     def finish(self, turns_at_once: int = 4) -> Path:
         """Answer every turn until the run is over; its folder."""
-        for _ in range(MOST_ROUNDS):
+        for _ in range(MAX_ROUNDS):
             self.answer(turns_at_once)
             if self.service.outcome is not None:
                 self.service.close()

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fluffle.aggregator.coordinator.effects import Fold, MakeVersion
+from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
 from fluffle.aggregator.strategies.ca2fl import Ca2fl
@@ -92,7 +92,7 @@ def test_what_is_cached_holds_no_message_and_cannot_be_written_into() -> None:
 
 
 def record(ledger: Ledger, version: int, state: State, clients: list[str]) -> None:
-    folds = [Fold(f"{version}:{c}:{i}", c, 1, 0, 0, 1, "w") for i, c in enumerate(clients)]
+    folds = [UpdateRecord(f"{version}:{c}:{i}", c, 1, 0, 0, 1, "w") for i, c in enumerate(clients)]
     ledger.make_version(MakeVersion(version, state, "quorum", folds, 0), {}, 0.0, keep=2)
 
 

@@ -24,7 +24,7 @@ from fluffle.aggregator.coordinator.effects import (
     Reject,
     SaveBuffer,
 )
-from fluffle.aggregator.coordinator.failures import MOST_FAILURES
+from fluffle.aggregator.coordinator.failures import MAX_FAILURES
 from fluffle.aggregator.coordinator.timers import FINAL_AGAIN_S, FINAL_WAIT_S
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import (
@@ -371,11 +371,11 @@ def test_a_broken_worker_cannot_end_the_run_of_one_that_is_slow() -> None:
 def test_a_run_whose_every_update_is_rejected_ends_and_says_why() -> None:
     # Given trainings that end far from everything, as with too high a learning rate
     driver = Driver(participation={"concurrency": 4})
-    for _ in range(MOST_FAILURES - 1):
+    for _ in range(MAX_FAILURES - 1):
         assert none(Finish, driver.give(tensors=weights(1e12)))
     # Then there is an end to it, unless one of them is of use
     driver.give()
-    for _ in range(MOST_FAILURES - 1):
+    for _ in range(MAX_FAILURES - 1):
         assert none(Finish, driver.give(tensors=weights(1e12)))
     finish = only(Finish, driver.give(tensors=weights(1e12)))
     assert finish.status == "failed"

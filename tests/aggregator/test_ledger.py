@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.effects import Fold, MakeVersion, SaveBuffer
+from fluffle.aggregator.coordinator.effects import MakeVersion, SaveBuffer, UpdateRecord
 from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.retention import needed_files
 from fluffle.aggregator.ledger.seal import SEAL
@@ -31,9 +31,9 @@ def state(value: float) -> dict[str, Any]:
     return {"model/trainable/0": np.full(4, value, np.float32)}
 
 
-def fold(turn: int, base_version: int = 0, staleness: int = 0) -> Fold:
+def fold(turn: int, base_version: int = 0, staleness: int = 0) -> UpdateRecord:
     client = str(turn % 10)
-    return Fold(f"run:{turn}:{client}", client, turn, base_version, staleness, 10, "w")
+    return UpdateRecord(f"run:{turn}:{client}", client, turn, base_version, staleness, 10, "w")
 
 
 def opened(folder: Path, experiment: Experiment | None = None) -> Ledger:
@@ -43,7 +43,7 @@ def opened(folder: Path, experiment: Experiment | None = None) -> Ledger:
     return ledger
 
 
-def made(version: int, *folds: Fold, turn: int = 0) -> MakeVersion:
+def made(version: int, *folds: UpdateRecord, turn: int = 0) -> MakeVersion:
     return MakeVersion(version, state(version), "quorum" if version else "initial", folds, turn)
 
 

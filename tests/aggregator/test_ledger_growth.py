@@ -39,7 +39,7 @@ def test_failures_that_nobody_asked_for_are_counted_in_few_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given a run, and a turn that really fails
-    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MOST_UNASKED", 5)
+    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MAX_UNASKED", 5)
     federation = Federation(tmp_path)
     federation.answer(1)
     delivery = federation.worker.receive_assignment(0.0)
@@ -61,7 +61,7 @@ def test_rejections_beyond_a_number_are_only_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given
-    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MOST_REJECTIONS", 10)
+    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MAX_REJECTIONS", 10)
     federation = Federation(tmp_path)
     federation.answer(1)
     # When bytes that are no messages come without end
@@ -85,8 +85,8 @@ def test_one_senders_noise_takes_nobody_elses_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given a run, and a member that has sent more than is remembered
-    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MOST_REJECTIONS", 5)
-    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MOST_UNASKED", 5)
+    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MAX_REJECTIONS", 5)
+    monkeypatch.setattr(fluffle.aggregator.ledger.writer, "MAX_UNASKED", 5)
     federation = Federation(tmp_path)
     run = federation.service.coordinator.run
     federation.die()

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.effects import Fold, MakeVersion
+from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
@@ -31,7 +31,7 @@ def write(folder: Path, by_client: bool = True) -> Path:
             turn += 1
             own = {} if accuracy is None else {"personal_accuracy": accuracy}
             folds.append(
-                Fold(
+                UpdateRecord(
                     **{"update_id": f"run:{turn}:{client}", "client": client, "turn": turn},
                     **{"base_version": version - 1, "staleness": 0, "examples": 10},
                     **{"worker": "w", "metrics": {"accuracy": 0.7, **own}},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fluffle.aggregator.observers.presence import EVERY_S, LINES, MOST, SILENT_S, Presence
+from fluffle.aggregator.observers.presence import EVERY_S, LINES, MAX_REMEMBERED, SILENT_S, Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
@@ -69,14 +69,14 @@ def test_a_flood_of_names_is_neither_printed_nor_remembered(said: list[str]) -> 
     now = 0.0
     presence = Presence(lambda: now)
     # When
-    for number in range(2 * MOST):
+    for number in range(2 * MAX_REMEMBERED):
         presence.hear(joined(f"w{number}"))
     now = EVERY_S
     presence.flush()
     # Then
     assert len(said) == LINES + 1
-    more = f"Workers joined or left {MOST - LINES} more times"
-    here = f"{MOST} workers, with {4 * MOST} slots in total"
+    more = f"Workers joined or left {MAX_REMEMBERED - LINES} more times"
+    here = f"{MAX_REMEMBERED} workers, with {4 * MAX_REMEMBERED} slots in total"
     assert said[-1] == f"{more}. The log does not show these events. Now there are {here}."
 
 

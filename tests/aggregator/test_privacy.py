@@ -12,7 +12,7 @@ import pytest
 from pydantic import ValidationError
 from rich.console import Console
 
-from fluffle.aggregator.coordinator.effects import Fold, MakeVersion
+from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.privacy import ADJACENCY, epsilon, epsilons, noise_of
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
@@ -175,7 +175,9 @@ def test_epsilon_follows_the_client_who_took_part_most(tmp_path: Path) -> None:
         folds = []
         for client in clients:
             turn += 1
-            folds.append(Fold(f"run:{turn}:{client}", client, turn, max(0, version - 1), 0, 1, "w"))
+            folds.append(
+                UpdateRecord(f"run:{turn}:{client}", client, turn, max(0, version - 1), 0, 1, "w")
+            )
         state = {"model/trainable/0": np.zeros(1, np.float32)}
         ledger.make_version(MakeVersion(version, state, "quorum", folds, turn + 1), {}, 1.0, 3)
     # Then it is that of noise z / sqrt(m), m = 1, 2, 6: two in one version weigh four
@@ -261,7 +263,7 @@ def test_what_may_have_broken_it_is_said_beside_epsilon(tmp_path: Path) -> None:
         reason="the training diverged",
     )
     ledger.record_failure(failed)
-    fold = Fold("run:2:1", "1", 2, 0, 0, 1, "w")
+    fold = UpdateRecord("run:2:1", "1", 2, 0, 0, 1, "w")
     ledger.make_version(MakeVersion(1, state, "deadline", [fold], 3), {}, 2.0, 3)
     # Then both are said, and the adjacency
     found = summarise(ledger)["privacy"]

@@ -14,7 +14,7 @@ import pytest
 from fluffle.aggregator.ledger.archive import UPDATES, Archive
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.verify import Replayed, replay, verify
+from fluffle.aggregator.verify import ReplayResult, replay, verify
 from fluffle.schemas import UserError
 from fluffle.schemas.aggregation import strategies
 from tests.aggregator.scripted import Federation
@@ -23,7 +23,7 @@ COHORT = {"mode": "cohort", "sampling_rate": 0.5}
 DETERMINISTIC = {"deterministic": True, "on_deadline": "extend"}
 
 
-def replayed(folder: Path) -> Replayed:
+def replayed(folder: Path) -> ReplayResult:
     """What a replay gives on a run whose ledger is in order."""
     ledger = LedgerReader(folder)
     assert verify(ledger) == []

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.effects import Fold
+from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.ledger.archive import UPDATES
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.weights import Store
@@ -470,7 +470,7 @@ def test_versions_from_before_a_site_joined_have_their_own_quorum(tmp_path: Path
 
     ledger = ledger_of("a")
     ledger.make_version(made(0), {}, 0.0, keep=3)
-    update = Fold(resident_update_id("run", "a", 0, 0), "a", 1, 0, 0, 10, "a")
+    update = UpdateRecord(resident_update_id("run", "a", 0, 0), "a", 1, 0, 0, 10, "a")
     ledger.make_version(made(1, update), {}, 0.0, keep=3)
     ledger.close()
     # When others join it

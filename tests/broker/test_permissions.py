@@ -24,7 +24,7 @@ from fluffle.broker.topology import EVENTS, UPDATES, Topology
 from fluffle.broker.transport import AggregatorPort, Envelope
 from fluffle.commands.app import app
 from fluffle.monitor.live.onlooker import Onlooker
-from fluffle.schemas.run_status import Glimpse
+from fluffle.schemas.run_status import RunStatus
 from tests.broker.conftest import PATIENCE_S
 from tests.node import Node
 
@@ -118,9 +118,9 @@ def model(version: int, body: bytes = b"model") -> Envelope:
     return Envelope(body, "global-model", "m", order)
 
 
-def glimpse_of(leader: AggregatorPort, version: int) -> Glimpse:
+def glimpse_of(leader: AggregatorPort, version: int) -> RunStatus:
     """What this leader shows of a run at this version."""
-    shown = Glimpse(
+    shown = RunStatus(
         **{"run_id": "run", "epoch": 1, "at": time.time(), "name": "n", "task": "t"},
         **{"strategy": "fedbuff", "mode": "concurrent", "clients": 1, "phase": "running"},
         **{"version": version, "of_versions": 9, "counted": 0, "elapsed_s": 1.0},

@@ -14,7 +14,7 @@ import pytest
 from fluffle.broker.admin.permissions import of_onlooker
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
-from fluffle.schemas.run_status import Glimpse, OpenTurn, Present
+from fluffle.schemas.run_status import OpenTurn, Participant, RunStatus
 from tests.browser import Browser, chromium
 from tests.integration.processes import Start, Started, verified, wait_for_version, wait_until
 from tests.monitor.test_watch import MARKUP, write_crowd
@@ -212,16 +212,16 @@ def test_what_an_aggregator_shows_is_text(
     assert browser.console() == []
 
 
-def hostile() -> Glimpse:
+def hostile() -> RunStatus:
     """Markup wherever a glimpse has a text."""
-    return Glimpse(
+    return RunStatus(
         **{"run_id": MARKUP, "epoch": 1, "at": time.time(), "name": MARKUP, "task": MARKUP},
         **{"strategy": MARKUP, "mode": MARKUP, "clients": 1, "phase": MARKUP, "broker": MARKUP},
         **{"version": 1, "of_versions": 9, "counted": 0, "elapsed_s": 1.0, "host": MARKUP},
         **{"trigger": MARKUP, "filled": 0, "goal": 1, "buffered": 0, "workers": 1, "slots": 0},
         **{"in_flight": 1, "concurrency": 1},
         turns=[OpenTurn(client=MARKUP, version=0, for_s=1.0, worker=MARKUP)],
-        present=[Present(name=MARKUP, slots=1, heard_at=time.time())],
+        present=[Participant(name=MARKUP, slots=1, heard_at=time.time())],
     )
 
 

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from fluffle.monitor.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
-from fluffle.schemas.run_status import Depth, Glimpse, OpenTurn
+from fluffle.schemas.run_status import Depth, OpenTurn, RunStatus
 
 IDLE = [OpenTurn(client=str(n), version=1, for_s=90.0) for n in range(3)]
 
 
-def glimpse(**what: Any) -> Glimpse:
+def glimpse(**what: Any) -> RunStatus:
     """A run with three turns, of which worker w trains the oldest."""
     busy = OpenTurn(client="0", version=1, for_s=90.0, worker="w")
     usual = {
@@ -31,7 +31,7 @@ def glimpse(**what: Any) -> Glimpse:
         "depths": {"assignments": Depth(ready=2, consumers=1)},
         "turns": [busy, *IDLE[1:]],
     }
-    return Glimpse(**{**usual, **what})
+    return RunStatus(**{**usual, **what})
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fluffle.aggregator.coordinator.effects import Fold, MakeVersion
+from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger import reader
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.observers.status import LIVE, Glimpses
+from fluffle.aggregator.observers.status import LIVE, StatusObserver
 from fluffle.aggregator.run_context import RunContext
 from fluffle.broker import Envelope
 from fluffle.commands.app import app
@@ -27,7 +27,7 @@ from fluffle.monitor.live.reading import BARS, POINTS, REASONS, ROWS, RunReading
 from fluffle.monitor.live.runs import Runs
 from fluffle.monitor.live.server import LiveServer
 from fluffle.schemas import Evaluation, Event, Experiment, UserError
-from fluffle.schemas.run_status import Glimpse
+from fluffle.schemas.run_status import RunStatus
 from tests.aggregator.scripted import Federation
 from tests.runs import RUN, write_run
 
@@ -42,7 +42,7 @@ def write_crowd(folder: Path, clients: int = 1000, versions: int = 500, name: st
     ledger.lead()
     for version in range(versions):
         folds = [
-            Fold(
+            UpdateRecord(
                 **{"update_id": f"run:{turn}", "client": str(turn % clients), "turn": turn + 1},
                 **{"base_version": 0, "staleness": version, "examples": 10, "slot_s": 1.0},
                 worker=f"{name * 200}{turn % clients}",
@@ -136,13 +136,13 @@ def test_the_last_versions_test_examples_are_shown_to_who_has_watched(tmp_path: 
     assert [one["name"] for one in run["curves"]] == ["validation_accuracy", "accuracy"]
 
 
-def shown(folder: Path) -> Glimpse:
+def shown(folder: Path) -> RunStatus:
     """What the aggregator of a new run in this folder shows to onlookers."""
     led = Federation(folder)
     assert led.service.coordinator is not None
     assert led.service.presence is not None
     run = RunContext(led.experiment, folder)
-    return Glimpses(led.service.coordinator, led.service.presence, led.port, run).now()
+    return StatusObserver(led.service.coordinator, led.service.presence, led.port, run).now()
 
 
 def test_an_onlooker_hears_of_the_last_versions_test_examples(tmp_path: Path) -> None:
@@ -164,7 +164,7 @@ def test_an_onlookers_curves_go_on_however_long_it_watches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given an onlooker that has room for eight points
-    monkeypatch.setattr("fluffle.monitor.live.onlooker._MOST_POINTS", 8)
+    monkeypatch.setattr("fluffle.monitor.live.onlooker._MAX_POINTS", 8)
     seen = shown(tmp_path / "run")
     onlooker = Onlooker("amqp://onlooker:word@localhost")
     # When a hundred versions are evaluated

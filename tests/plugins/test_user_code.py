@@ -109,7 +109,7 @@ TAKEN: dict[str, Any] = {
 
 
 @dataclass
-class Trained:
+class TrainingResult:
     tensors: Tensors
     metrics: Any = field(default_factory=lambda: {"loss": 1.0})
     examples: int = 1
@@ -134,10 +134,10 @@ class UsersTrainer:
         self._act()
         return WEIGHTS
 
-    def train(self, base: Tensors, *_: Any) -> Trained:
+    def train(self, base: Tensors, *_: Any) -> TrainingResult:
         self._act()
         moved = {name: array + np.float32(1) for name, array in base.items()}
-        return Trained(moved, self._metrics.pop() if self._metrics else {"loss": 1.0})
+        return TrainingResult(moved, self._metrics.pop() if self._metrics else {"loss": 1.0})
 
     def evaluate(self, weights: Tensors, _: Any = None) -> tuple[Any, int]:
         self._act()

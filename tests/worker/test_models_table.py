@@ -24,7 +24,7 @@ from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, U
 from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.tensors import spec, tensors_sha256
 from fluffle.worker.checks.dry_run import try_out
-from fluffle.worker.engines.tensorflow.trainer import Trained, Trainer
+from fluffle.worker.engines.tensorflow.trainer import Trainer, TrainingResult
 from fluffle.worker.services.answers import delta
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.interface import Job
@@ -64,7 +64,7 @@ class Made:
     experiment: Experiment
     trainer: Trainer
     initial: Tensors
-    trained: Trained
+    trained: TrainingResult
 
 
 @cache

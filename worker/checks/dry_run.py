@@ -21,7 +21,7 @@ import numpy as np
 from fluffle.base.errors import printable
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan, UserError, data
-from fluffle.schemas.messages import MOST_METRICS, VALIDATION
+from fluffle.schemas.messages import MAX_METRICS, VALIDATION
 from fluffle.schemas.tensors import spec
 from fluffle.worker.checks.data_warnings import doubt
 from fluffle.worker.checks.labels import (
@@ -347,7 +347,7 @@ def _check_metrics(found: dict[str, Any], experiment: Experiment | None) -> None
     for name, value in found.items():
         size = int(np.prod(np.shape(value)))
         names += [name] if np.ndim(value) == 0 else [f"{name}_{i}" for i in range(size)]
-    most = MOST_METRICS - _BY_CLIENT * by_client
+    most = MAX_METRICS - _BY_CLIENT * by_client
     if len(names) > most:
         raise UserError(
             f"there are {len(names)} metrics, including the loss, but at most {most} can be sent. "

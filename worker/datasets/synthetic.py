@@ -27,7 +27,7 @@ CLASSES = 10
 DEVICES = 30
 
 #: The largest number of examples, which need 2.4 GB. A larger number is probably a mistake.
-_MOST = 10_000_000
+_MAX_EXAMPLES = 10_000_000
 
 #: This part of the seed makes the data independent of the experiment's other random numbers.
 _STREAM = 0x7379
@@ -55,10 +55,10 @@ def generate(
                 f"task.synthetic_sizes has {len(given)} numbers, but there are {devices} devices"
             )
         sizes = np.array(given)
-    if sizes.sum() > _MOST:
+    if sizes.sum() > _MAX_EXAMPLES:
         raise UserError(
             f"the synthetic data of {devices} clients would have {sizes.sum():,} examples, more "
-            f"than {_MOST:,}. Reduce task.clients."
+            f"than {_MAX_EXAMPLES:,}. Reduce task.clients."
         )
     u = rng.normal(0, alpha, devices)
     B = rng.normal(0, beta, devices)

@@ -14,7 +14,7 @@ from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tensors import DTYPES, NAME, dtype_name, misfit, model_groups, spec
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task, trying
-from fluffle.worker.training.interface import ALL, Job, Scope, Trained
+from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.message_size import check_fits
 
 #: The prefix of the task's own arrays in a client's state.
@@ -55,7 +55,9 @@ class ArrayTrainer:
         """Returns the weights of version 0."""
         return travelling(trying(self._task, self._task.weights), self._task.running_statistics)
 
-    def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
+    def train(
+        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
+    ) -> TrainingResult:
         """As ``LocalTrainer.train``, but ``stop`` has no effect on the task's own loop.
 
         Raises: UserError if the task returns something invalid.
@@ -76,7 +78,7 @@ class ArrayTrainer:
             raise UserError(
                 "train() returned a state. To keep this state, set training.keep_state = true."
             )
-        return Trained(
+        return TrainingResult(
             self._checked(local),
             int(examples),
             numbers(metrics, "train()"),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from fluffle.schemas import Plan, UserError
 from fluffle.worker.checks.dry_run import try_once
 from fluffle.worker.engines.arrays import ArrayTrainer
-from fluffle.worker.engines.jax.gathered import Gathered
+from fluffle.worker.engines.jax.gathered import BundlingTrainer
 from fluffle.worker.engines.runtime import check_engine
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task
@@ -99,7 +99,7 @@ def make_trainer(plan: Plan) -> LocalTrainer:
 
 
 #: Like ``_on_jax``, but clients of several threads are trained together in one step.
-_gathering = PerPlan(lambda plan: Gathered(_on_jax.of(plan, load_task(plan))))
+_gathering = PerPlan(lambda plan: BundlingTrainer(_on_jax.of(plan, load_task(plan))))
 
 
 def make_slot_trainer(plan: Plan) -> LocalTrainer:

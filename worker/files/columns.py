@@ -22,7 +22,7 @@ from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import arrow, cells
 from fluffle.worker.files.rows import example_rows
-from fluffle.worker.files.sheets import ENCODE, Sheet, Wanted, same_name
+from fluffle.worker.files.sheets import ENCODE, ColumnRequest, Sheet, same_name
 from fluffle.worker.files.understood import several, some
 
 #: The names that pandas gives to a column of row numbers. The first name is in files that pandas
@@ -54,7 +54,7 @@ _DATE = (
 class FileTable:
     """The examples in a table file, by column."""
 
-    def __init__(self, source: str, sheet: Sheet, wanted: Wanted) -> None:
+    def __init__(self, source: str, sheet: Sheet, wanted: ColumnRequest) -> None:
         if wanted.decimal not in (None, ".", ","):
             raise UserError(f"decimal={wanted.decimal!r} must be '.' or ','")
         #: How Fluffle has read cells that can have two meanings.

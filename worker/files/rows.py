@@ -31,7 +31,7 @@ _STATISTIC = re.compile(
 #: The cells of several columns, as numbers.
 _Read = list[list[cells.Number | None]]
 #: The largest number of rows with statistics that Fluffle recognises below a table.
-_MOST = 8
+_MAX_SUMMARY_ROWS = 8
 
 
 def example_rows(sheet: Sheet) -> tuple[NDArray[np.int64], dict[str, int]]:
@@ -92,7 +92,7 @@ def _notes(sheet: Sheet, rows: NDArray[np.int64]) -> int:
 def _statistics(sheet: Sheet, rows: NDArray[np.int64]) -> int:
     """Returns how many of the last rows are statistics of the rows above: none or several."""
     named = 0
-    for row in rows[:0:-1][:_MOST]:
+    for row in rows[:0:-1][:_MAX_SUMMARY_ROWS]:
         if not _STATISTIC.fullmatch(_label(_cells(sheet, row))):
             break
         named += 1

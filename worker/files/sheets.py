@@ -40,7 +40,7 @@ class Sheet:
 
 
 @dataclass
-class Wanted:
+class ColumnRequest:
     """The columns that the user has named, and the decimal mark of their cells."""
 
     target: str | Sequence[str]

@@ -18,7 +18,7 @@ from fluffle.base.errors import needs, printable
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import files_in
-from fluffle.worker.files.sheets import Sheet, Wanted, same_name
+from fluffle.worker.files.sheets import ColumnRequest, Sheet, same_name
 from fluffle.worker.files.understood import (
     counts_rows,
     is_code_of,
@@ -87,7 +87,7 @@ def read_csv(
     out, and ``ClientData.understood`` names them. x has shape (rows, features), float32.
     Raises: UserError.
     """
-    wanted = Wanted(target, client, features, classes, decimal)
+    wanted = ColumnRequest(target, client, features, classes, decimal)
 
     def read(file: Path) -> Sheet:
         from fluffle.worker.files.texts import read_text
@@ -117,7 +117,7 @@ def read_parquet(
     decimal: str | None = None,
 ) -> ClientData:
     """Reads Parquet files as ``read_csv`` reads CSV files."""
-    wanted = Wanted(target, client, features, classes, decimal)
+    wanted = ColumnRequest(target, client, features, classes, decimal)
     return _read(Path(path), (".parquet", ".pq"), wanted, _parquet)
 
 
@@ -166,7 +166,7 @@ class _Part(NamedTuple):
 
 
 def _read(
-    path: Path, endings: tuple[str, ...], wanted: Wanted, read: Callable[[Path], Sheet]
+    path: Path, endings: tuple[str, ...], wanted: ColumnRequest, read: Callable[[Path], Sheet]
 ) -> ClientData:
     """Reads a file, or all files with these endings in a folder, and joins their examples."""
     if not wanted.targets:
@@ -236,7 +236,7 @@ def _read(
     )
 
 
-def _check_same_kind(wanted: Wanted, first: _Part, part: _Part) -> None:
+def _check_same_kind(wanted: ColumnRequest, first: _Part, part: _Part) -> None:
     """Check that a file has the first file's units and kind of target. Raises: UserError."""
     if part.has_words != first.has_words:
         words, numbers = (part, first) if part.has_words else (first, part)
@@ -254,7 +254,7 @@ def _check_same_kind(wanted: Wanted, first: _Part, part: _Part) -> None:
 
 
 def _understood(
-    wanted: Wanted, features: Sequence[str], data: ClientData, units: Mapping[str, str]
+    wanted: ColumnRequest, features: Sequence[str], data: ClientData, units: Mapping[str, str]
 ) -> Iterator[str]:
     """Yields the parts of ``ClientData.understood``, which describe the examples."""
     yield several(len(data.y), "row")
@@ -286,7 +286,7 @@ def _understood(
         yield f"almost every row has its own class of {wanted.target}. Check the target"
 
 
-def _part(table: FileTable, wanted: Wanted, features: Sequence[str], file: Path) -> _Part:
+def _part(table: FileTable, wanted: ColumnRequest, features: Sequence[str], file: Path) -> _Part:
     if not features:
         raise UserError(f"{file} has no column from which a model can learn {some(wanted.targets)}")
     units: dict[str, str] = {}

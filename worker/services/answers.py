@@ -20,13 +20,13 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas.masking import masked_spec
-from fluffle.schemas.messages import MOST_METRIC, MOST_METRICS, metric_name, state_name
+from fluffle.schemas.messages import MAX_METRIC, MAX_METRICS, metric_name, state_name
 from fluffle.schemas.tensors import DTYPES, not_finite, spec
 from fluffle.schemas.transforms import Draws
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.masker import Mask, Masker
 from fluffle.worker.services.turn import Train
-from fluffle.worker.training.interface import Trained
+from fluffle.worker.training.interface import TrainingResult
 from fluffle.worker.training.seeds import Streams
 
 
@@ -45,7 +45,7 @@ class Account:
 
 def make_update(
     step: Train,
-    trained: Trained,
+    trained: TrainingResult,
     state: Tensors | None,
     account: Account,
     noise: Callable[[], np.random.Generator],
@@ -82,7 +82,7 @@ def make_update(
     return update, trained.state | memory
 
 
-def to_send(step: Train, trained: Trained) -> Tensors:
+def to_send(step: Train, trained: TrainingResult) -> Tensors:
     """Returns the tensors of an update, before the steps in the plan's ``[[update]]``."""
     base = step.model.tensors
     local = step.attack(trained.tensors, base) if step.attack else trained.tensors
@@ -111,9 +111,9 @@ def numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
 
     Raises: UserError if a value is not a number, or if there are too many metrics.
     """
-    if len(metrics) > MOST_METRICS:
+    if len(metrics) > MAX_METRICS:
         raise UserError(
-            f"the task returned {len(metrics)} metrics; at most {MOST_METRICS} are allowed"
+            f"the task returned {len(metrics)} metrics; at most {MAX_METRICS} are allowed"
         )
     found = {}
     for key, value in metrics.items():
@@ -125,7 +125,7 @@ def numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
                 f"the metric {name} is not a number but of type "
                 f"{printable(type(value).__name__, 64)}"
             ) from None
-        if abs(number) > MOST_METRIC:
+        if abs(number) > MAX_METRIC:
             found[name] = math.inf  # too large for a message, because the model has diverged
     return found
 

@@ -44,7 +44,7 @@ class Journal:
 
     def around(self, port: WorkerPort) -> WorkerPort:
         """Returns a port that works like this one, and lists its answers in this journal."""
-        return port if self._file is None else cast(WorkerPort, _Listed(port, self._write))
+        return port if self._file is None else cast(WorkerPort, _JournalPort(port, self._write))
 
     def _write(self, what: str, envelope: Envelope) -> None:
         """Raises: UserError if the file cannot be written."""
@@ -66,7 +66,7 @@ class Journal:
 
 
 @dataclass(eq=False)
-class _Listed:
+class _JournalPort:
     port: WorkerPort
     write: Callable[[str, Envelope], None]
 

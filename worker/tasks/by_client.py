@@ -27,7 +27,7 @@ from fluffle.worker.tasks.task import Task, examples_of
 
 #: The largest number of clients to measure. If a run has more clients, a random sample of this size
 #: is measured. The sample depends only on the run's seed.
-MOST_CLIENTS = 1000
+MAX_CLIENTS = 1000
 #: This part of the seed makes the sample independent of the experiment's other random numbers.
 _STREAM = 0x6279
 
@@ -47,9 +47,9 @@ class ByClient:
         Raises: UserError.
         """
         clients = np.arange(task.clients) if only is None else np.array([only])
-        if only is None and task.clients > MOST_CLIENTS:
+        if only is None and task.clients > MAX_CLIENTS:
             rng = np.random.default_rng([task.seed, _STREAM])
-            clients = np.sort(rng.choice(clients, MOST_CLIENTS, replace=False))
+            clients = np.sort(rng.choice(clients, MAX_CLIENTS, replace=False))
         owners = task.test_owners() if task.partition.kind == "natural" else None
         groups, weights = (
             _by_label(task, clients, test_indices)

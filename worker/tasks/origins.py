@@ -36,7 +36,7 @@ class Origin(NamedTuple):
 _of_array: dict[int, Origin] = {}
 #: The largest number of lines that wait to be logged. Without this limit, the lines would fill the
 #: memory of a long session that reads many files.
-_MOST_WAITING = 8
+_MAX_WAITING = 8
 #: Lines about files that have not been logged yet, in order.
 _waiting: dict[str, None] = {}
 #: Lines that were logged since the last run ended.
@@ -53,7 +53,7 @@ def note(origin: Origin, array: NDArray[Any]) -> None:
     _of_array[id(array)] = origin
     if origin.line and origin.line not in _logged:
         _waiting[origin.line] = None
-        if len(_waiting) > _MOST_WAITING:
+        if len(_waiting) > _MAX_WAITING:
             del _waiting[next(iter(_waiting))]
         _tell([origin.line])
 

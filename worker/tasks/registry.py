@@ -56,7 +56,7 @@ T = TypeVar("T")
 DATA = "FLUFFLE_TASK_DATA"
 _log = logging.getLogger(__name__)
 #: The largest number of labels that a log message lists.
-_MOST_LABELS = 20
+_MAX_LABELS = 20
 _LOCK = threading.Lock()
 #: This process's ``--task`` and ``--data``. ``--task`` replaces the task that a plan names.
 _told: tuple[str | None, Path | None] = (None, None)
@@ -144,11 +144,11 @@ def _say_which_classes(task: Task, here: Examples) -> None:
             "the labels in this site's data are %s. Write classes = [...] in the task, with the "
             "names of the classes in the order of these numbers. Then each number means the same "
             "class at every site.",
-            ", ".join(map(str, there[:_MOST_LABELS])),
+            ", ".join(map(str, there[:_MAX_LABELS])),
         )
     elif missing := [name for number, name in enumerate(classes) if number not in there]:
         _log.info(
-            "this site's data have no example of the classes %s", ", ".join(missing[:_MOST_LABELS])
+            "this site's data have no example of the classes %s", ", ".join(missing[:_MAX_LABELS])
         )
 
 

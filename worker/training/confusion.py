@@ -18,7 +18,7 @@ from fluffle.worker.training.building import test_indices
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 
 #: A matrix with more classes is too large to read.
-MOST_CLASSES = 100
+MAX_CLASSES = 100
 
 
 def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
@@ -34,7 +34,7 @@ def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
     true = true[indices].astype(np.int64)
     first = _outputs(model, task, indices[:1])
     shape: tuple[int, ...] = getattr(first, "shape", ())  # a list of outputs has no shape
-    if len(shape) != 2 or not 2 <= shape[1] <= MOST_CLASSES:
+    if len(shape) != 2 or not 2 <= shape[1] <= MAX_CLASSES:
         return None
     counts = np.zeros((shape[1], shape[1]), np.int64)
     if true.max(initial=0) >= shape[1]:

@@ -35,7 +35,7 @@ class Job:
 
 
 @dataclass(slots=True)
-class Trained:
+class TrainingResult:
     """The result of one client's local training."""
 
     #: The local values, with the names of the base model.
@@ -79,7 +79,9 @@ class LocalTrainer(Protocol):
         """Returns the weights of version 0, which depend only on the plan's seed."""
         ...
 
-    def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
+    def train(
+        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
+    ) -> TrainingResult:
         """Train on a client's examples, from the tensors in ``base``: the model, and the tensors
         that the strategy sent with the model. The result depends only on ``base``, ``job`` and the
         run's seed.

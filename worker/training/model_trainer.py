@@ -23,7 +23,7 @@ from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.algorithms import registry as algorithms
 from fluffle.worker.training.algorithms.base import Turn, TurnOf, check_names
 from fluffle.worker.training.building import new_model, seeded, test_indices
-from fluffle.worker.training.interface import ALL, Job, Scope, Trained
+from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.local_state import fixed_batch, read_statistics
 from fluffle.worker.training.phases import Stage, stages_of
 from fluffle.worker.training.variables import generators_of, parameters_of, payload
@@ -183,7 +183,7 @@ class ModelTrainer(ABC):
             raise ValueError(f"client {client} has {few} examples")
         return indices
 
-    def _ended(self, turn: Turn, trained: Trained) -> Trained:
+    def _ended(self, turn: Turn, trained: TrainingResult) -> TrainingResult:
         """Returns the result of a turn. ``trained`` has the whole model at the end of the local
         training.
 
@@ -201,7 +201,7 @@ class ModelTrainer(ABC):
             )
         own = self._trying(lambda: self._algorithm.personal_model(after.keep))
         own = self._whole_of(own) if own else trained.tensors if personal else {}
-        return Trained(
+        return TrainingResult(
             tensors,
             trained.examples,
             trained.metrics | self._personal_metrics(turn.client, own),

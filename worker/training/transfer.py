@@ -25,7 +25,7 @@ from fluffle.worker.training.variables import payload, tables_of, weights_of
 from fluffle.worker.training.weight_groups import Group, Travel, groups_of, paths_of
 
 
-class Transferred(NamedTuple):
+class InitialWeights(NamedTuple):
     """The weights of version 0. Some of them come from a Keras file."""
 
     #: The tensors to send, with the names of the task's model.
@@ -34,7 +34,7 @@ class Transferred(NamedTuple):
     said: list[str]
 
 
-def transfer(plan: Plan, path: Path) -> Transferred:
+def transfer(plan: Plan, path: Path) -> InitialWeights:
     """Returns the weights of version 0. Weights of the Keras file are used if they fit the task's
     model. All other weights come from the task's model.
 
@@ -71,7 +71,7 @@ def transfer(plan: Plan, path: Path) -> Transferred:
         said.append(
             "look-up layers: the task's entries are used, because the file has different entries"
         )
-    return Transferred(whole if travel is None else travel.outward(whole), said)
+    return InitialWeights(whole if travel is None else travel.outward(whole), said)
 
 
 def _read(path: Path) -> keras.Model:

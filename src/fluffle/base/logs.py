@@ -158,7 +158,7 @@ def shown() -> Iterator[None]:
         yield
 
 
-class _Warned(logging.Handler):
+class _WarningHandler(logging.Handler):
     """Converts a log record to a Python warning at the line that called Fluffle. By default, Python
     shows a repeated warning only once.
     """
@@ -180,7 +180,7 @@ def as_python_warnings() -> Iterator[None]:
     """Inside this context, Fluffle's warnings become Python warnings. If a command already prints
     the warnings, nothing changes.
     """
-    logger, handler = logging.getLogger("fluffle"), _Warned(logging.WARNING)
+    logger, handler = logging.getLogger("fluffle"), _WarningHandler(logging.WARNING)
     if not are_installed():
         logger.addHandler(handler)
     try:

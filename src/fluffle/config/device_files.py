@@ -19,7 +19,7 @@ from fluffle.base.sizes import MIB
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.device_tables import (
     HARDWARE_COLUMNS,
-    MOST_NUMBERS,
+    MAX_NUMBERS,
     TRACE_COLUMNS,
     Row,
     is_device,
@@ -28,7 +28,7 @@ from fluffle.schemas.device_tables import (
 )
 from fluffle.worker.files.cells import Unclear, evidence, plain
 
-_MOST_BYTES = 32 * MIB
+_MAX_BYTES = 32 * MIB
 _DELIMITERS = (",", ";", "\t")
 #: At most this many rows, such as a title, may stand above the header.
 _ABOVE = 20
@@ -89,8 +89,8 @@ def _text(
             raise UserError(
                 f"{key}: line {line} of {path} has an impossible value, such as a negative time"
             )
-        if len(made) * len(made[-1]) > MOST_NUMBERS:
-            raise UserError(f"{key}: {path} has more than {MOST_NUMBERS:,} numbers")
+        if len(made) * len(made[-1]) > MAX_NUMBERS:
+            raise UserError(f"{key}: {path} has more than {MAX_NUMBERS:,} numbers")
     if not made:
         raise UserError(f"{key}: {path} has no rows")
     return text_of(made)
@@ -166,13 +166,13 @@ def _content(key: str, path: Path) -> str:
         if not stat.S_ISREG(path.stat().st_mode):
             raise UserError(f"{key}: {path} is not a regular file")
         with path.open("rb") as file:
-            content = file.read(_MOST_BYTES + 1)
+            content = file.read(_MAX_BYTES + 1)
     except FileNotFoundError:
         raise UserError(f"{key}: there is no file {path}") from None
     except OSError as error:
         raise UserError(f"{key}: cannot read {path}: {error.strerror}") from None
-    if len(content) > _MOST_BYTES:
-        raise UserError(f"{key}: {path} is larger than {_MOST_BYTES // MIB} MiB")
+    if len(content) > _MAX_BYTES:
+        raise UserError(f"{key}: {path} is larger than {_MAX_BYTES // MIB} MiB")
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError:

@@ -30,7 +30,7 @@ _MEANT = {"task": "name", "partition": "kind"}
 
 
 @dataclass(frozen=True)
-class Resolved:
+class ExperimentSource:
     """An experiment, and the folder of the files that it names."""
 
     experiment: Experiment
@@ -80,7 +80,7 @@ def _no_source(given: object) -> str:
 
 def resolve(
     source: Source, overrides: Mapping[str, Any] | None = None, code: Path | None = None
-) -> Resolved:
+) -> ExperimentSource:
     """Read a source and apply these settings; returns the experiment.
 
     overrides: values by TABLE.KEY, or by a key that only one table has. A value can be a class
@@ -104,7 +104,7 @@ def resolve(
     _deal_by_owner(document)
     files = code if isinstance(source, Mapping) else folder
     with as_python_warnings():
-        return Resolved(experiment_of(document, files, where), code)
+        return ExperimentSource(experiment_of(document, files, where), code)
 
 
 def _from_its_folder(document: dict[str, Any]) -> Path | None:

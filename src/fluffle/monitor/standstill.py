@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 
 from fluffle.aggregator.coordinator.reasons import REASONS
-from fluffle.schemas.run_status import Glimpse
+from fluffle.schemas.run_status import RunStatus
 
 #: A turn should reach a worker within this time, in seconds. An aggregator reports every second.
 _SOON_S = 60.0
@@ -41,7 +41,7 @@ def why_nobody_leads(status: str, reported_at: float | None) -> str:
     )
 
 
-def why_it_waits(live: Glimpse) -> str:
+def why_it_waits(live: RunStatus) -> str:
     """Returns what the run waits for, and what the user can do; "" if the run makes progress.
 
     live: the last state of the run that its leader has published.

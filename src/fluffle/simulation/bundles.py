@@ -23,7 +23,7 @@ Work = Callable[[Any, Sequence[Any]], list[Any]]
 
 
 @dataclass(eq=False)
-class Bundled:
+class BundledTraining:
     """A training that may run together with other trainings in one step."""
 
     due: float
@@ -53,13 +53,13 @@ class Bundles:
         self._pool = pool
         self._work = work
         self._lanes = lanes
-        self._gathered: list[Bundled] = []
+        self._gathered: list[BundledTraining] = []
 
-    def submit(self, due: float, key: Hashable, what: Any, length: float = 0.0) -> Bundled:
+    def submit(self, due: float, key: Hashable, what: Any, length: float = 0.0) -> BundledTraining:
         """Submit a training whose result is due at this virtual time. Trainings with equal keys
         can run together. ``length``: as for ``Pool.submit``.
         """
-        member = Bundled(due, key, what, length)
+        member = BundledTraining(due, key, what, length)
         self._gathered.append(member)
         return member
 
@@ -72,11 +72,11 @@ class Bundles:
         if any(member.due <= time for member in self._gathered):
             self._bundle()
 
-    def is_done(self, member: Bundled) -> bool:
+    def is_done(self, member: BundledTraining) -> bool:
         """Returns whether the training has ended. If it has not begun, it begins now."""
         return self._bundle_of(member).job.done
 
-    def wait(self, member: Bundled) -> Any:
+    def wait(self, member: BundledTraining) -> Any:
         """Wait for the training's result. Raises: the training's error."""
         bundle = self._bundle_of(member)
         if bundle.results is None:
@@ -89,7 +89,7 @@ class Bundles:
             raise result
         return result
 
-    def abandon(self, member: Bundled) -> None:
+    def abandon(self, member: BundledTraining) -> None:
         """Drop this training. The other trainings of the same step continue."""
         bundle = member.bundle
         if bundle is None:
@@ -101,7 +101,7 @@ class Bundles:
         elif bundle.abandoned == bundle.members:
             self._pool.abandon(bundle.job)
 
-    def _bundle_of(self, member: Bundled) -> Bundle:
+    def _bundle_of(self, member: BundledTraining) -> Bundle:
         """Returns the training's bundle. If it has none, all collected trainings get bundles."""
         if member.bundle is None:
             self._bundle()
@@ -109,7 +109,7 @@ class Bundles:
         return member.bundle
 
     def _bundle(self) -> None:
-        by_key: dict[Hashable, list[Bundled]] = {}
+        by_key: dict[Hashable, list[BundledTraining]] = {}
         for member in sorted(self._gathered, key=lambda one: one.due):
             by_key.setdefault(member.key, []).append(member)
         self._gathered.clear()
@@ -117,7 +117,7 @@ class Bundles:
             for start in range(0, len(members), self._lanes):
                 self._hand_over(members[start : start + self._lanes])
 
-    def _hand_over(self, members: list[Bundled]) -> None:
+    def _hand_over(self, members: list[BundledTraining]) -> None:
         whats = [member.what for member in members]
         work = self._work
         length = sum(member.length for member in members)

@@ -31,7 +31,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.codec import encoded_size
 from fluffle.simulation.events import EventLog, Events
-from fluffle.simulation.trainings import WORKER, Begun, Trainings, Waited
+from fluffle.simulation.trainings import WORKER, PendingTraining, Trainings, TurnStart
 from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.registry import PerPlan
 from fluffle.worker.services.answers import (
@@ -78,7 +78,7 @@ class InFlight:
     waited: bool = False
     #: The time when the client's device started the turn, and the turn's outcome. None before the
     #: start.
-    begun: Begun | None = None
+    begun: TurnStart | None = None
     answered: bool = False
 
     def wait(self, seconds: float) -> None:
@@ -95,7 +95,7 @@ class Stoppable:
     base: GlobalModel
     #: The number of the event at which the training's result is due.
     event: int
-    training: Waited
+    training: PendingTraining
 
 
 class Clients:
@@ -228,7 +228,7 @@ class Clients:
     def _begin(self, turn: InFlight, model: GlobalModel, outcome: DeviceOutcome) -> None:
         client, number = turn.assignment.client, turn.assignment.turn
         download, upload = self._bytes_of(model)
-        turn.begun = Begun(turn.at, outcome, download, upload)
+        turn.begun = TurnStart(turn.at, outcome, download, upload)
         self._free_at[client] = end_of(
             outcome,
             download=download,
@@ -307,7 +307,7 @@ class Clients:
         if turn.begun is not None and not turn.answered:
             self._events.at(turn.at, partial(self._lost, turn, turn.begun))
 
-    def _lost(self, turn: InFlight, begun: Begun) -> None:
+    def _lost(self, turn: InFlight, begun: TurnStart) -> None:
         client, number = turn.assignment.client, turn.assignment.turn
         where = begun.outcome.lost_at
         self._log.note("lost", client=client, turn=number, where=where)

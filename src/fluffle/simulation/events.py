@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 #: The largest number of events that wait to be written.
-_MOST_UNWRITTEN = 1000
+_MAX_UNWRITTEN = 1000
 
 
 def _text(value: Any) -> str:
@@ -97,7 +97,7 @@ class EventLog:
     def note(self, event: str, /, **fields: Any) -> None:
         """Log an event at the present time. ``fields`` cannot replace the time or the event."""
         self._events.append((self._clock.now, event, fields))
-        if len(self._events) >= _MOST_UNWRITTEN:
+        if len(self._events) >= _MAX_UNWRITTEN:
             self.write()
 
     def write(self) -> None:

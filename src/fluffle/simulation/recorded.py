@@ -74,7 +74,7 @@ class TrainingKey(NamedTuple):
     base_sha256: str
 
 
-class Recorded:
+class RecordedUpdates:
     """Updates that this run stored before it was stopped. Their trainings need not be repeated."""
 
     def __init__(self, folder: Path) -> None:
@@ -185,7 +185,7 @@ def set_aside(folder: Path, known: list[Any]) -> int:
         elif _has_all_of(part, parts[-1]):  # stopped before it had repeated all trainings
             shutil.rmtree(parts[-1])
             break
-    return len(Recorded(folder))
+    return len(RecordedUpdates(folder))
 
 
 def settle(folder: Path) -> None:

@@ -18,7 +18,7 @@ from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.simulation.bundles import Bundles
 from fluffle.simulation.pool import Pool
-from fluffle.simulation.recorded import Recorded
+from fluffle.simulation.recorded import RecordedUpdates
 from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.registry import PerPlan, make_trainer
 from fluffle.worker.services.answers import (
@@ -30,7 +30,7 @@ from fluffle.worker.services.answers import (
 )
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.turn import Train
-from fluffle.worker.training.interface import LocalTrainer, Trained
+from fluffle.worker.training.interface import LocalTrainer, TrainingResult
 
 if TYPE_CHECKING:
     from fluffle.worker.engines.jax.trainer import JaxTrainer
@@ -41,11 +41,11 @@ WORKER = "virtual"
 _SMALL_MODEL = 4 * MIB
 
 #: An update, and the state that the client keeps.
-Made = tuple[ClientUpdate, Tensors]
+UpdateAndState = tuple[ClientUpdate, Tensors]
 
 
 @dataclass(slots=True)
-class Begun:
+class TurnStart:
     """The moment when a simulated device has started a turn, and the outcome of the turn."""
 
     at: float
@@ -65,9 +65,11 @@ class Training:
     trained_at: float
     #: The duration of the training, in virtual seconds.
     seconds: float
-    begun: Begun | None
+    begun: TurnStart | None
 
-    def made(self, trained: Trained, state: Tensors | None, checked: Tensors | None) -> Made:
+    def made(
+        self, trained: TrainingResult, state: Tensors | None, checked: Tensors | None
+    ) -> UpdateAndState:
         """Returns the update and the client's new state. ``checked``: as for ``make_update``.
         Raises: UserError if the training diverged.
         """
@@ -86,10 +88,10 @@ class Training:
 
 
 @dataclass(slots=True)
-class Waited:
+class PendingTraining:
     """A submitted training. The simulation can wait for the result, or drop it."""
 
-    wait: Callable[[], Made]
+    wait: Callable[[], UpdateAndState]
     #: A function that drops the result, so that nobody waits for it.
     abandon: Callable[[], None]
     #: Returns whether the training has ended. If it has not begun, it begins now.
@@ -100,7 +102,7 @@ class Trainings:
     """Submits trainings to the pool. Each thread of the pool has its own trainer."""
 
     def __init__(
-        self, pool: Pool, states: ClientStates, recorded: Recorded, measures: bool
+        self, pool: Pool, states: ClientStates, recorded: RecordedUpdates, measures: bool
     ) -> None:
         """recorded: results of an earlier start, which need no training.
         measures: whether the aggregator compares the lengths of updates. Then each thread also
@@ -118,11 +120,11 @@ class Trainings:
         self._shapes = PerPlan(make_trainer)
 
     def submit(
-        self, step: Train, trained_at: float, seconds: float, begun: Begun | None, examples: int
-    ) -> Waited:
+        self, step: Train, trained_at: float, seconds: float, begun: TurnStart | None, examples: int
+    ) -> PendingTraining:
         """Begin a training on this number of examples, whose result is due at this virtual time."""
         if (known := self._recorded.find(step)) is not None:
-            return Waited(lambda: (known, {}), lambda: None)
+            return PendingTraining(lambda: (known, {}), lambda: None)
         # A round ends with its last training, so long trainings must not begin last.
         in_round = step.assignment.exact_version
         length = examples * (step.epochs or 1) if in_round else 0
@@ -130,32 +132,36 @@ class Trainings:
         if step.model.plan.training.engine == "jax":
             return self._bundled(training, length)
 
-        def work(trainers: PerPlan[LocalTrainer]) -> Made:
+        def work(trainers: PerPlan[LocalTrainer]) -> UpdateAndState:
             state, trainer = load_state(self.states, step), trainers.of(step.model.plan)
             trained = trainer.train(step.model.tensors, step.job(state))
             return training.made(trained, state, *self._checked([(training, trained)]))
 
         job = self.pool.submit(trained_at, work, length)
-        return Waited(lambda: self.pool.wait(job), lambda: self.pool.abandon(job), lambda: job.done)
+        return PendingTraining(
+            lambda: self.pool.wait(job), lambda: self.pool.abandon(job), lambda: job.done
+        )
 
     def begin_if_due(self, time: float) -> None:
         """As ``Bundles.begin_if_due``. Trainings without a bundle have begun anyway."""
         if self._bundles is not None:
             self._bundles.begin_if_due(time)
 
-    def _bundled(self, training: Training, length: float) -> Waited:
+    def _bundled(self, training: Training, length: float) -> PendingTraining:
         step = training.step
         trainer: JaxTrainer = self._shapes.of(step.model.plan)  # type: ignore[assignment]
         bundles = self._bundles = self._bundles or Bundles(self.pool, self._train, trainer.lanes)
         key = (step.model.version, trainer.shape(step.assignment.client, step.epochs))
         member = bundles.submit(training.trained_at, key, training, length)
-        return Waited(
+        return PendingTraining(
             lambda: bundles.wait(member),
             lambda: bundles.abandon(member),
             lambda: bundles.is_done(member),
         )
 
-    def _train(self, trainers: Any, trainings: Sequence[Training]) -> list[Made | BaseException]:
+    def _train(
+        self, trainers: Any, trainings: Sequence[Training]
+    ) -> list[UpdateAndState | BaseException]:
         """Train several clients in one step. If one training fails, all other trainings still
         return results.
         """
@@ -163,7 +169,7 @@ class Trainings:
         trainer = trainers.of(model.plan)
         jobs = [one.step.job(load_state(self.states, one.step)) for one in trainings]
         results: list[Any] = trainer.train_many(model.tensors, jobs)
-        fine = [i for i, result in enumerate(results) if isinstance(result, Trained)]
+        fine = [i for i, result in enumerate(results) if isinstance(result, TrainingResult)]
         plan, size = model.plan, payload_bytes(model.tensors)
         is_quick = size < _SMALL_MODEL and not (plan.update or plan.secure)
         with self._making if is_quick else nullcontext():
@@ -175,7 +181,9 @@ class Trainings:
                     results[i] = contained(error)
         return results
 
-    def _checked(self, block: Sequence[tuple[Training, Trained]]) -> Sequence[Tensors | None]:
+    def _checked(
+        self, block: Sequence[tuple[Training, TrainingResult]]
+    ) -> Sequence[Tensors | None]:
         """Measure the updates of trainings from the same base together. A finite length also proves
         that all values are finite, so nobody reads the values for this again.
 

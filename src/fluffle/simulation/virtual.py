@@ -26,7 +26,7 @@ from fluffle.simulation.clients import Clients
 from fluffle.simulation.events import Clock, EventLog, Events
 from fluffle.simulation.pool import Pool, PoolJob
 from fluffle.simulation.port import DirectPort
-from fluffle.simulation.recorded import EVENTS, Recorded
+from fluffle.simulation.recorded import EVENTS, RecordedUpdates
 from fluffle.simulation.trainings import WORKER, Trainings
 from fluffle.worker.devices.availability import next_start
 from fluffle.worker.engines.registry import PerPlan, make_trainer
@@ -99,7 +99,7 @@ class VirtualRun:
         log = EventLog(self._folder / EVENTS, self.clock)
         pool = Pool(lambda: PerPlan(self._trainers), self._slots)
         measures = self._experiment.admission.norm_factor > 0
-        trainings = Trainings(pool, self._states, Recorded(self._folder), measures)
+        trainings = Trainings(pool, self._states, RecordedUpdates(self._folder), measures)
         clients = self._clients = Clients(
             self._events,
             trainings,

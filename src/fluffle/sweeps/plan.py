@@ -20,7 +20,7 @@ from fluffle.aggregator.ledger.same_run import difference_of
 from fluffle.aggregator.strategies.custom import check_code
 from fluffle.base.durable import replace_file
 from fluffle.config.experiment_file import full_name
-from fluffle.config.sources import Resolved, Source, _plain, document_of, resolve
+from fluffle.config.sources import ExperimentSource, Source, _plain, document_of, resolve
 from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.data import VALIDATION
@@ -30,7 +30,7 @@ from fluffle.sweeps.standings import has_failed
 #: The longest folder name, in characters, before a hash replaces the rest.
 _LONGEST = 120
 #: The largest number of runs in a sweep.
-MOST = 100_000
+MAX_RUNS = 100_000
 #: The longest name of settings, in characters, so that legends and tables have room for it.
 _LONGEST_NAME = 60
 
@@ -50,7 +50,7 @@ class Cell:
     #: The run's settings by TABLE.KEY, without the seed.
     settings: Settings
     seed: int
-    resolved: Resolved
+    resolved: ExperimentSource
     #: The name of the settings in legends and tables; empty if the user gave none.
     name: str = ""
 
@@ -130,8 +130,8 @@ def make_plan(
     first = resolve(source, overrides, code).experiment.experiment.seed
     numbers = range(first, first + seeds) if isinstance(seeds, int) else list(seeds)
     count = len(combinations) * (seeds if isinstance(seeds, int) else len(numbers))
-    if count > MOST:
-        raise UserError(f"This grid has {count:,} runs. A sweep can have at most {MOST:,}.")
+    if count > MAX_RUNS:
+        raise UserError(f"This grid has {count:,} runs. A sweep can have at most {MAX_RUNS:,}.")
     if not numbers or len(set(numbers)) < len(numbers):
         raise UserError(
             "seeds: give the number of seeds (at least 1), or a list of different seeds"
@@ -216,7 +216,7 @@ def load_plan(folder: Path) -> SweepPlan:
     cells = []
     for entry in stored["runs"]:
         experiment = Experiment.stored(json.dumps(entry["experiment"]))
-        resolved = Resolved(experiment, Path(entry["code"]))
+        resolved = ExperimentSource(experiment, Path(entry["code"]))
         name = entry.get("name", "")
         cells.append(Cell(entry["folder"], entry["settings"], entry["seed"], resolved, name))
     halving = Halving(**stored["halving"]) if "halving" in stored else None

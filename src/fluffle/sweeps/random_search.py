@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.sweeps.plan import MOST
+from fluffle.sweeps.plan import MAX_RUNS
 
 #: Significant digits of a drawn number. Folder names and tables show all of these digits.
 _DIGITS = 4
@@ -68,8 +68,8 @@ def draws(grid: Mapping[str, Sequence[Any] | Range], count: int, seed: int) -> l
         raise UserError(
             "A random search needs values to choose from. Give a range or a list for each key."
         )
-    if count > MOST:
-        raise UserError(f"random={count:,}: a sweep can have at most {MOST:,} runs")
+    if count > MAX_RUNS:
+        raise UserError(f"random={count:,}: a sweep can have at most {MAX_RUNS:,} runs")
     found: dict[str, dict[str, Any]] = {}
     attempt = 0
     while len(found) < count:

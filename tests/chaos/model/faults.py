@@ -71,14 +71,14 @@ _WEIGHTS: Mapping[str, int] = {
     "lost-confirm": 3, "duplicate": 2, "delay": 2,
     "cut-aggregator": 2, "poison": 2,
 }  # fmt: skip
-MOST = 8
+MAX_FAULTS = 8
 
 
 def draw(seed: int) -> tuple[Fault, ...]:
     """The faults of one schedule."""
     random = Random(f"faults {seed}")
     weights = [_WEIGHTS.get(kind, 1) for kind in KINDS]
-    kinds = random.choices(list(KINDS), weights, k=random.randint(1, MOST))
+    kinds = random.choices(list(KINDS), weights, k=random.randint(1, MAX_FAULTS))
     return tuple(
         Fault(
             kind,

@@ -66,7 +66,7 @@ class FaultyAggregatorPort:
         self._confirmed(lambda: self.inner.assign(envelopes, expires_s))
         self._done("assigned")
 
-    # Glimpses go by the real clock: nothing that they ask for may move a schedule.
+    # Status messages go by the real clock: nothing that they ask for may move a schedule.
 
     def show(self, glimpse: bytes) -> None:
         pass

@@ -10,7 +10,7 @@ import numpy as np
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import model_groups, named
 from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
-from fluffle.worker.training.interface import ALL, Job, Scope, Trained
+from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 
 
 def initial_weights() -> Tensors:
@@ -37,7 +37,9 @@ class TinyTrainer:
         self._sleep()
         return initial_weights()
 
-    def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
+    def train(
+        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
+    ) -> TrainingResult:
         """Numbers whose sums are inexact: another order of folding gives other bytes in float32.
 
         Where the model brings a control variate, the client renews its own, as SCAFFOLD's does.
@@ -55,7 +57,7 @@ class TinyTrainer:
         kept = job.state
         own = c if kept is None else group("control", kept) or [np.zeros_like(a) for a in c]
         following = [a * np.float32(0.5) + pull for a in own]
-        return Trained(
+        return TrainingResult(
             {
                 name: a * np.float32(0.7) + pull * np.float32(0.3)
                 for name, a in model_groups(base).items()

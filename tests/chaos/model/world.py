@@ -44,7 +44,7 @@ from tests.chaos.model.training import TinyTrainer, initial_weights
 from tests.chaos.model.watch import Watch
 
 #: A run without faults takes a few hundred steps of the scheduler.
-MOST_STEPS = 30_000
+MAX_STEPS = 30_000
 #: The number of restarts is the supervisor's: it is patient.
 RESTART_S = 0.5
 TMPFS = Path("/dev/shm")
@@ -168,8 +168,8 @@ class World:
             self._start_evaluator()
         try:
             while self._goes_on() and not self.watch.violations:
-                if self.scheduler.steps > MOST_STEPS:
-                    self.watch.violated(f"the run does not end within {MOST_STEPS} steps")
+                if self.scheduler.steps > MAX_STEPS:
+                    self.watch.violated(f"the run does not end within {MAX_STEPS} steps")
                     return
                 self._strike_between_steps()
                 task = self.scheduler.step()
@@ -248,7 +248,7 @@ class World:
     def _clock(self, process: Process) -> float:
         """An aggregator's clock; who asks it again and again, and does nothing else, spins."""
         self._asked += 1
-        if self._asked > MOST_STEPS:
+        if self._asked > MAX_STEPS:
             self.watch.violated("the aggregator spins")
             raise Crash
         return self.scheduler.now + process.clock_ahead

@@ -8,7 +8,7 @@ import pytest
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, Tensors, UserError
 from fluffle.worker.services.answers import Account, make_update
 from fluffle.worker.services.turn import Train
-from fluffle.worker.training.interface import Trained
+from fluffle.worker.training.interface import TrainingResult
 
 RUN = RunStamp(run_id="r", run_started=0, epoch=1)
 MODEL: Tensors = {"trainable/0": np.zeros(3, np.float32)}
@@ -20,7 +20,7 @@ def test_weights_that_are_not_finite_are_no_update_even_if_the_loss_is_finite() 
     model = GlobalModel(run=RUN, version=0, plan=plan, tensors=MODEL)
     turn = Assignment(run=RUN, assignment_id="r:1:0", client="0", turn=1, version=0)
     local: Tensors = {"trainable/0": np.array([0, np.inf, 0], np.float32)}
-    trained = Trained(local, 10, {"loss": 0.5})
+    trained = TrainingResult(local, 10, {"loss": 0.5})
     # Then it is an error that names the weight
     with pytest.raises(UserError, match="trainable/0 is not finite"):
         make_update(Train(turn, model), trained, None, Account("w", 0.0, 0), np.random.default_rng)

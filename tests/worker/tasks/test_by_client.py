@@ -11,7 +11,7 @@ import pytest
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.data import PartitionTable
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.tasks.by_client import MOST_CLIENTS, ByClient
+from fluffle.worker.tasks.by_client import MAX_CLIENTS, ByClient
 from fluffle.worker.tasks.registry import TASKS
 from fluffle.worker.tasks.task import Examples, Task
 from fluffle.worker.training.interface import Job
@@ -110,7 +110,7 @@ def test_of_many_clients_some_are_sampled_and_the_same_ones_each_time() -> None:
             return np.array([int(client) % 10])
 
     first, again = (ByClient(Many(5000, PartitionTable(), 3), EVERY) for _ in range(2))
-    assert first.weights.shape == (MOST_CLIENTS, 3)
+    assert first.weights.shape == (MAX_CLIENTS, 3)
     assert np.array_equal(first.weights, again.weights)
 
 

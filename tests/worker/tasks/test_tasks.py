@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.worker.tasks import builtin
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, tensors_sha256
 from fluffle.worker import datasets
 from fluffle.worker.datasets import shakespeare
 from fluffle.worker.engines.runtime import configure
+from fluffle.worker.tasks import builtin
 from fluffle.worker.tasks.builtin import CifarCnn
 from fluffle.worker.tasks.registry import TASKS, load_task, prepare
 from fluffle.worker.tasks.task import Examples

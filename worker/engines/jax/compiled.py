@@ -18,7 +18,7 @@ from fluffle.worker.tasks.weighting import weights_of
 from fluffle.worker.training.building import BUILDING
 
 
-class Compiled:
+class Programs:
     """The compiled programs and the examples of a JAX trainer. All threads of the trainer share
     this object.
     """

@@ -25,9 +25,9 @@ from fluffle.worker.engines.jax import windows
 
 #: The new program has one or more slices for each place in a window. With larger windows, JAX would
 #: need very long to compile the program.
-_MOST_PLACES = 64
+_MAX_PLACES = 64
 #: Convolutions over all channels need only one slice for each column of a window.
-_MOST_COLUMNS = 256
+_MAX_COLUMNS = 256
 
 #: Operations that compute each value of the result from the values at the same place of the inputs.
 # fmt: off
@@ -41,7 +41,7 @@ _BY_VALUE = frozenset((
 _REDUCING = frozenset(("reduce_sum", "reduce_max", "reduce_min", "reduce_prod"))
 
 
-class _Turned(NamedTuple):
+class _Transposition(NamedTuple):
     """An array whose axes are in another order than in the model."""
 
     array: Any
@@ -83,7 +83,7 @@ def _result(program: Any, operation: Any, inputs: list[Any]) -> Sequence[Any]:
         return [_convolution(inputs[0], _plain(inputs[1]), how)]
     if name in ("reduce_window_max", "reduce_window_sum") and _is_pooling(operation):
         return [_pooling(inputs[0], how, greatest=name.endswith("max"))]
-    order = next((x.order for x in inputs if isinstance(x, _Turned)), None)
+    order = next((x.order for x in inputs if isinstance(x, _Transposition)), None)
     if order is not None:
         found = _in_order(order, program, operation, inputs)
         if found is not None:
@@ -120,14 +120,14 @@ def _body(of_loop: ClosedJaxpr) -> ClosedJaxpr:
 
 def _plain(x: Any) -> Any:
     """Returns the array with the model's order of axes."""
-    if not isinstance(x, _Turned):
+    if not isinstance(x, _Transposition):
         return x
     return jnp.transpose(x.array, [x.order.index(axis) for axis in range(len(x.order))])
 
 
 def _turned(x: Any, order: Sequence[int]) -> Any:
     """Returns the array with this order of axes."""
-    if isinstance(x, _Turned) and x.order == tuple(order):
+    if isinstance(x, _Transposition) and x.order == tuple(order):
         return x.array
     return jnp.transpose(_plain(x), order)
 
@@ -149,24 +149,24 @@ def _in_order(
         for v, x in zip(operation.invars, inputs, strict=True)
     ]
     if name in _BY_VALUE:
-        return [_Turned(operation.primitive.bind(*arrays, **how), order)]
+        return [_Transposition(operation.primitive.bind(*arrays, **how), order)]
     if name == "custom_jvp_call" and _is_activation(operation):
         found = _activation(_alone(program, operation), operation, order)(*arrays)
-        return [_Turned(found, order)]
+        return [_Transposition(found, order)]
     if name in _REDUCING:
         axes = tuple(sorted(order.index(axis) for axis in how["axes"]))
         found = operation.primitive.bind(*arrays, **how | {"axes": axes})
         left = [axis for axis in order if axis not in how["axes"]]
         return [jnp.transpose(found, [left.index(axis) for axis in sorted(left)])]
     if name == "concatenate":
-        return [_Turned(lax.concatenate(arrays, order.index(how["dimension"])), order)]
+        return [_Transposition(lax.concatenate(arrays, order.index(how["dimension"])), order)]
     if name == "pad":
         edges = [how["padding_config"][axis] for axis in order]
-        return [_Turned(lax.pad(arrays[0], arrays[1], edges), order)]
+        return [_Transposition(lax.pad(arrays[0], arrays[1], edges), order)]
     return None
 
 
-def _reshaped(x: _Turned, sizes: Sequence[int]) -> _Turned | None:
+def _reshaped(x: _Transposition, sizes: Sequence[int]) -> _Transposition | None:
     """Divide an axis into several, or join axes that are neighbours in both orders, as group
     normalisations do. Returns None for other changes of the shape.
     """
@@ -195,7 +195,7 @@ def _reshaped(x: _Turned, sizes: Sequence[int]) -> _Turned | None:
     if i != len(old) or j != len(sizes):
         return None
     order = tuple(new for axis in x.order for new in becomes.get(axis, ()))
-    return _Turned(x.array.reshape([sizes[axis] for axis in order]), order)
+    return _Transposition(x.array.reshape([sizes[axis] for axis in order]), order)
 
 
 def _is_activation(operation: Any) -> bool:
@@ -224,7 +224,7 @@ def _activation(
     kinds = [windows.array_of(v.aval.shape, v.aval.dtype) for v in operation.invars]
 
     def computed(program: ClosedJaxpr, arrays: Sequence[Any]) -> list[Any]:
-        values = [_Turned(a, order) if a.ndim else a for a in arrays]
+        values = [_Transposition(a, order) if a.ndim else a for a in arrays]
         found = _computed(program.jaxpr, program.consts, values)
         return [_turned(value, order) for value in found]
 
@@ -254,13 +254,13 @@ def _is_known(operation: Any) -> bool:
     how, kernel = operation.params, operation.invars[1].aval
     places = [kernel.shape[i] for i in how["dimension_numbers"].rhs_spec[2:]]
     if how["feature_group_count"] > 1:
-        few = math.prod(places) <= _MOST_PLACES
+        few = math.prod(places) <= _MAX_PLACES
     else:
-        few = math.prod(places[1:] or places) <= _MOST_COLUMNS
+        few = math.prod(places[1:] or places) <= _MAX_COLUMNS
     return few and how["batch_group_count"] == 1 and _is_usual(operation)
 
 
-def _convolution(x: Any, kernel: Any, how: dict[str, Any]) -> _Turned:
+def _convolution(x: Any, kernel: Any, how: dict[str, Any]) -> _Transposition:
     numbers, strides, steps = how["dimension_numbers"], how["window_strides"], how["rhs_dilation"]
 
     def order(spec: Sequence[int]) -> tuple[int, ...]:
@@ -282,23 +282,23 @@ def _convolution(x: Any, kernel: Any, how: dict[str, Any]) -> _Turned:
     x = lax.pad(x, jnp.zeros((), x.dtype), [edges[0], (0, 0, 0), *edges[1:], (0, 0, 0)])
     groups, precision = how["feature_group_count"], how["precision"]
     found = windows.convolution(x, kernel, strides, steps, groups, precision)
-    return _Turned(found[0] if flat else found, order(numbers.out_spec))
+    return _Transposition(found[0] if flat else found, order(numbers.out_spec))
 
 
 def _is_pooling(operation: Any) -> bool:
     how = operation.params
     whole = {*how["base_dilation"], *how["window_dilation"]} == {1}
-    few = math.prod(how["window_dimensions"]) <= _MOST_PLACES
+    few = math.prod(how["window_dimensions"]) <= _MAX_PLACES
     return whole and few and _is_usual(operation)
 
 
-def _pooling(x: Any, how: dict[str, Any], greatest: bool) -> _Turned:
-    order = x.order if isinstance(x, _Turned) else tuple(range(x.ndim))
+def _pooling(x: Any, how: dict[str, Any], greatest: bool) -> _Transposition:
+    order = x.order if isinstance(x, _Transposition) else tuple(range(x.ndim))
     names = ("window_dimensions", "window_strides", "padding")
     window, strides, edges = ([how[name][axis] for axis in order] for name in names)
     x = _turned(x, order)
     over = jnp.asarray(-jnp.inf if greatest else 0, x.dtype)
     x = lax.pad(x, over, [(*edge, 0) for edge in edges])
     if greatest:
-        return _Turned(windows.greatest(x, window, strides), order)
-    return _Turned(reduce(jnp.add, windows.parts(x, window, strides)), order)
+        return _Transposition(windows.greatest(x, window, strides), order)
+    return _Transposition(reduce(jnp.add, windows.parts(x, window, strides)), order)

@@ -38,7 +38,7 @@ _PRODUCT = (((1,), (0,)), ((), ()))
 _LARGE = 10_000
 #: The largest number of examples in a block. Every example is multiplied by every other example, so
 #: the cost grows with the square of this number.
-_MOST_EXAMPLES = 64
+_MAX_EXAMPLES = 64
 
 
 class Row(NamedTuple):
@@ -129,7 +129,7 @@ class FirstLayer:
 
 def steps_of_block(shape: Shape) -> int:
     """Returns the number of steps in a block. The number of rows is a multiple of this number."""
-    most = _MOST_EXAMPLES // shape.batch_size
+    most = _MAX_EXAMPLES // shape.batch_size
     return max((n for n in range(1, most + 1) if shape.rows % n == 0), default=1)
 
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fluffle.schemas import Tensors
-from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.interface import Job, TrainingResult
 
 if TYPE_CHECKING:
     from fluffle.worker.engines.jax.trainer import JaxTrainer
@@ -41,10 +41,10 @@ class _Bundle:
     base: Tensors
     jobs: list[Job] = field(default_factory=list)
     joined_at: float = 0.0
-    results: list[Trained | BaseException] | None = None
+    results: list[TrainingResult | BaseException] | None = None
 
 
-class Gathered:
+class BundlingTrainer:
     """A trainer for several threads. If several threads train at the same time, their clients are
     trained together in one bundle.
     """
@@ -57,7 +57,9 @@ class Gathered:
         self._at_once = _AT_ONCE if trainer.lanes > 1 else os.cpu_count() or 1
         self.initial, self.evaluate = trainer.initial, trainer.evaluate
 
-    def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
+    def train(
+        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
+    ) -> TrainingResult:
         """As ``LocalTrainer.train``, but ``stop`` does not end a running bundle."""
         # Identify the base by its address in memory, because two runs can have equal plans and
         # equal version numbers.
@@ -96,13 +98,15 @@ class Gathered:
         self._training += 1
 
     def _train(self, bundle: _Bundle) -> None:
-        results: list[Trained | BaseException]
+        results: list[TrainingResult | BaseException]
         started, lanes = time.perf_counter(), self._trainer.lanes
         try:
             found = self._trainer.train_many(bundle.base, bundle.jobs, lanes)
             seconds = time.perf_counter() - started  # each slot was busy for the whole bundle
             results = [
-                dataclasses.replace(one, seconds=seconds) if isinstance(one, Trained) else one
+                dataclasses.replace(one, seconds=seconds)
+                if isinstance(one, TrainingResult)
+                else one
                 for one in found
             ]
         except BaseException as error:  # an error in the bundle ends all its trainings

@@ -35,7 +35,7 @@ C = TypeVar("C")
 Values = list[Any]
 
 
-class Taken(NamedTuple):
+class StepExamples(NamedTuple):
     """The examples that one step takes."""
 
     #: All examples: (x, y, their weights or None).
@@ -125,7 +125,9 @@ class Program:
                     found = self._in_blocks(shape, data, measured, carry, rows)
                     carry = found or repeated(row, carry, rows, _filled(shape, layout.counts))
                 if shape.rest:
-                    carry = step(carry, Taken(data, layout.rest, None, shape.rest), rates[-1])
+                    carry = step(
+                        carry, StepExamples(data, layout.rest, None, shape.rest), rates[-1]
+                    )
                 return carry
 
             start, xs = 0, (layout, rates, last)
@@ -151,7 +153,7 @@ class Program:
         """
 
         def one(weights: Values, others: Values, layout: Layout, data: Any) -> Any:
-            def step(carry: Any, taken: Taken) -> Any:
+            def step(carry: Any, taken: StepExamples) -> Any:
                 others, sums = carry
                 (_, (others, _)), gradients = jax.value_and_grad(self._forward, has_aux=True)(
                     weights, others, self._zero, taken, training=True
@@ -188,7 +190,7 @@ class Program:
         """Returns a function of (weights, others, layout, data) that returns the metrics."""
 
         def measure(weights: Values, others: Values, layout: Layout, data: Any) -> Any:
-            def step(carry: Any, taken: Taken) -> Any:
+            def step(carry: Any, taken: StepExamples) -> Any:
                 metrics, total = carry
                 loss, (_, metrics) = self._forward(weights, others, metrics, taken, training=False)
                 return metrics, total + loss * taken.count
@@ -243,7 +245,7 @@ class Program:
         return [scope.get_current_value(v) for v in self._parameters]
 
     def _step(
-        self, stage: Stage, asked: Any, measured: Any, carry: Carry, taken: Taken, rate: Any
+        self, stage: Stage, asked: Any, measured: Any, carry: Carry, taken: StepExamples, rate: Any
     ) -> Carry:
         """Run one step of the optimizer. Only the metrics of the last epoch are used.
 
@@ -280,7 +282,7 @@ class Program:
         weights: Values,
         others: Values,
         metrics: Values,
-        taken: Taken,
+        taken: StepExamples,
     ) -> Any:
         """Returns the loss of a batch, and the new values of (others, metrics).
 
@@ -348,10 +350,10 @@ class Program:
         return found
 
 
-def _row(shape: Shape, data: Any, indices: Any, count: Any) -> Taken:
+def _row(shape: Shape, data: Any, indices: Any, count: Any) -> StepExamples:
     """Returns the examples of a row."""
     mask = jnp.arange(shape.batch_size) < count if shape.masked else None
-    return Taken(data, indices, mask, count)
+    return StepExamples(data, indices, mask, count)
 
 
 def _filled(shape: Shape, counts: Any) -> Any:
@@ -367,7 +369,7 @@ def _examples(shape: Shape, layout: Layout) -> Any:
 
 
 def _over_rows(
-    shape: Shape, step: Callable[[C, Taken], C], carry: C, layout: Layout, data: Any
+    shape: Shape, step: Callable[[C, StepExamples], C], carry: C, layout: Layout, data: Any
 ) -> C:
     """Run ``step`` for the batches of one epoch; returns the last carry."""
 
@@ -378,5 +380,5 @@ def _over_rows(
     if shape.rows:
         carry = repeated(row, carry, (layout.indices[0], counts), _filled(shape, counts))
     if shape.rest:
-        carry = step(carry, Taken(data, layout.rest[0], None, shape.rest))
+        carry = step(carry, StepExamples(data, layout.rest[0], None, shape.rest))
     return carry

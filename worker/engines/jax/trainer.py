@@ -21,7 +21,7 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.devices import DevicesTable
 from fluffle.schemas.tensors import group, misfit, model_groups, named, spec
 from fluffle.worker.engines.jax.asking import Kind, called
-from fluffle.worker.engines.jax.compiled import Compiled
+from fluffle.worker.engines.jax.compiled import Programs
 from fluffle.worker.engines.jax.drawing import Drawing
 from fluffle.worker.engines.jax.layout import Indices, Layout, Shape, layout, rounded, shape_of
 from fluffle.worker.engines.jax.program import Program
@@ -38,7 +38,7 @@ from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.structure import mapped
 from fluffle.worker.training.algorithms.base import Algorithm, Given, Turn, TurnOf
 from fluffle.worker.training.building import floats
-from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.local_state import recurrent_states
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH, ModelTrainer
 from fluffle.worker.training.seeds import Purpose, Streams, optimizer_group
@@ -72,7 +72,7 @@ class JaxTrainer(ModelTrainer):
         self._padded = self._whole is None and decides_alone(self._model) and not own_loss
         dtypes = [v.dtype for v in self._generators]
         self._drawing = Drawing(plan.training, dtypes, self._whole, self._padded)
-        self._compiled = Compiled(self.task, self._program)
+        self._compiled = Programs(self.task, self._program)
 
     def _compile(self) -> None:
         check_supported(self._model)
@@ -108,7 +108,9 @@ class JaxTrainer(ModelTrainer):
         """
         return self._drawing.shape(len(self.task.client_indices(client)), epochs)
 
-    def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
+    def train(
+        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
+    ) -> TrainingResult:
         """As ``LocalTrainer.train``, but ``stop`` does not end a running program."""
         (trained,) = self.train_many(base, [job])
         if isinstance(trained, UserError):
@@ -117,7 +119,7 @@ class JaxTrainer(ModelTrainer):
 
     def train_many(
         self, base: Tensors, jobs: Sequence[Job], lanes: int | None = None
-    ) -> list[Trained | UserError]:
+    ) -> list[TrainingResult | UserError]:
         """Train several clients at the same time from the same base version. All trainings must
         have the same shape. There must not be more trainings than lanes.
 
@@ -127,7 +129,7 @@ class JaxTrainer(ModelTrainer):
         fit.
         """
         began_at = time.perf_counter()
-        indices, few = [], list[Trained | UserError]()
+        indices, few = [], list[TrainingResult | UserError]()
         for job in jobs:
             try:
                 indices.append(self._indices_of(job.client))
@@ -172,7 +174,7 @@ class JaxTrainer(ModelTrainer):
         wholes: Sequence[Tensors],
         given: Sequence[Given],
         purpose: Purpose = "order",
-    ) -> list[Trained | UserError]:
+    ) -> list[TrainingResult | UserError]:
         """Run local trainings of these clients of the bundle, from these weights."""
         lanes, shape, shares = bundle.lanes, bundle.shape, self._shares and purpose == "order"
         jobs, mine = bundle.of_lanes(which)
@@ -189,7 +191,7 @@ class JaxTrainer(ModelTrainer):
         )
         trained, others, slots, metrics = jax.device_get(found)
         values = (*trained, *others[: self._values])
-        results: list[Trained | UserError] = []
+        results: list[TrainingResult | UserError] = []
         for i in range(len(which)):
             arrays = [a[i, ...] for a in values]
             measured = floats({name: value[i] for name, value in metrics.items()})
@@ -200,7 +202,7 @@ class JaxTrainer(ModelTrainer):
                 results.append(error)
                 continue
             tensors = dict(zip(self._spec, arrays, strict=True))
-            results.append(Trained(tensors, len(mine[i]), measured, state=kept))
+            results.append(TrainingResult(tensors, len(mine[i]), measured, state=kept))
         return results
 
     def trace(self) -> dict[str, Any]:
@@ -232,9 +234,9 @@ class JaxTrainer(ModelTrainer):
     def _before(self, turn: Turn) -> Given:
         return self._trying(lambda: self._algorithm.before(turn))
 
-    def _after(self, bundle: _Bundle, client: int, turn: Turn, trained: Any) -> Trained:
+    def _after(self, bundle: _Bundle, client: int, turn: Turn, trained: Any) -> TrainingResult:
         """Returns the result of a training. Raises: UserError if the training failed."""
-        if not isinstance(trained, Trained):
+        if not isinstance(trained, TrainingResult):
             raise trained
         ended = self._ended(turn, trained)
         ended.state |= bundle.again[client]
@@ -266,7 +268,7 @@ class JaxTrainer(ModelTrainer):
         )
         return [[a[i, ...] for a in jax.device_get(gradients)] for i in range(len(which))]
 
-    def _local(self, bundle: _Bundle, client: int, trained: Trained | UserError) -> Tensors:
+    def _local(self, bundle: _Bundle, client: int, trained: TrainingResult | UserError) -> Tensors:
         if isinstance(trained, UserError):
             raise trained
         bundle.again[client].update(trained.state)

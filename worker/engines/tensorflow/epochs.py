@@ -10,7 +10,7 @@ from fluffle.worker.aliases import Tensor
 from fluffle.worker.engines.tensorflow.execution import Execution
 
 #: The largest number of examples of a client. An int32 can contain twice this number.
-_MOST = 2**30
+_MAX_EXAMPLES = 2**30
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Epochs:
 
     def mean(self, execution: Execution, indices: Tensor) -> Tensor:
         """Run one step for each batch of these examples. Returns the mean loss of the examples."""
-        batch_size = min(self.batch_size, _MOST)
+        batch_size = min(self.batch_size, _MAX_EXAMPLES)
         total = tf.size(indices)
         if self.whole:
             total -= total % batch_size

@@ -25,7 +25,7 @@ from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.building import BUILDING, floats
-from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.keras_optimizers import of_keras
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose
@@ -72,7 +72,7 @@ class OwnStepTrainer(Trainer):
             logs = self._test_step(self._data(examples.take(batch)[:2]))
         return floats(logs)
 
-    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> Trained:
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
         if not self._steps_itself:
             return super()._train(whole, job, purpose)
         weights, indices = self._checked(whole), self._indices_of(job.client)
@@ -91,7 +91,7 @@ class OwnStepTrainer(Trainer):
                 logs = self._train_step(self._data(examples.take(batch)))
         found = floats(logs)
         self._check_inputs("dataset", indices, found)
-        return Trained(self._named([v.value for v in self._weights]), len(indices), found)
+        return TrainingResult(self._named([v.value for v in self._weights]), len(indices), found)
 
     def _data(self, batch: tuple[Nested, ...]) -> tuple[Nested, ...]:
         """Returns a batch in the form that ``fit`` passes to a step."""

@@ -19,14 +19,14 @@ from fluffle.worker.tasks.batches import batched
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.algorithms.base import Batch
 from fluffle.worker.training.building import BUILDING, floats
-from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.seeds import Purpose, seeds_of
 
 
 class StreamingTrainer(Trainer):
     """Trains clients of a ``StreamedTask``. Test examples are in memory, as for other tasks."""
 
-    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> Trained:
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
         """Train a client. The result contains the number of examples in one epoch of the stream.
 
         Raises: UserError, or ValueError if ``whole`` does not fit the model or if the stream is
@@ -50,7 +50,7 @@ class StreamingTrainer(Trainer):
         finish()
         values = self._named([v.value for v in self._weights])
         metrics = floats(self._results(loss))
-        return Trained(values, int(count), metrics)
+        return TrainingResult(values, int(count), metrics)
 
     @cached_property
     def _loops(self) -> tuple[Graph, ...]:

@@ -34,7 +34,7 @@ from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.weighting import along
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given, Turn
 from fluffle.worker.training.building import BUILDING, floats
-from fluffle.worker.training.interface import Job, Trained
+from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.local_state import forget
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH, ModelTrainer
 from fluffle.worker.training.phases import Stage
@@ -95,7 +95,9 @@ class Trainer(ModelTrainer):
             assert self._local_optimizer
             assert self._training
 
-    def train(self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None) -> Trained:
+    def train(
+        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
+    ) -> TrainingResult:
         """As ``LocalTrainer.train``. Another thread calls ``stop``, but only if the plan stops
         trainings.
 
@@ -117,7 +119,7 @@ class Trainer(ModelTrainer):
             raise TrainingStopped
         return trained
 
-    def _train_turn(self, base: Tensors, job: Job) -> Trained:
+    def _train_turn(self, base: Tensors, job: Job) -> TrainingResult:
         started = time.perf_counter()
         again: Tensors = {}
         turn = self._turn(base, job, again)
@@ -147,7 +149,7 @@ class Trainer(ModelTrainer):
         turn_of = self._turn_of(base, job, len(self.task.client_indices(job.client)))
         return turn_of(local_training, lambda: self._gradient_at(self._whole_of(base), job))
 
-    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> Trained:
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
         """Run one local training of the whole model. ``purpose`` selects its random numbers."""
         weights, indices = self._checked(whole), self._indices_of(job.client)
         seeds = self._seeds(job, purpose)
@@ -160,7 +162,7 @@ class Trainer(ModelTrainer):
             values, metrics = function._call_flat([*weights, *inputs], function.captured_inputs)
         found = floats(metrics)
         self._check_inputs("dataset", indices, found)
-        return Trained(self._named(values), len(indices), found)
+        return TrainingResult(self._named(values), len(indices), found)
 
     def _seeds(self, job: Job, purpose: Purpose) -> NDArray[np.int64]:
         """Returns the seed for the order of examples, and one for each generator of the model."""

@@ -23,7 +23,7 @@ from fluffle.broker.rabbitmq.token import is_over
 from fluffle.broker.topology import Topology
 from fluffle.monitor.live.reading import curves_of, for_page
 from fluffle.schemas import UserError
-from fluffle.schemas.run_status import Glimpse, glimpse_of
+from fluffle.schemas.run_status import RunStatus, glimpse_of
 
 #: The time between two looks at the queues, and between two attempts to connect.
 _LOOK_S, _AGAIN_S = 2.0, 3.0
@@ -34,7 +34,7 @@ _NOTICE_S = 0.5
 #: The stream delivers its old messages within this time. Later messages are new.
 _OLD_S = 2.0
 #: The most points of a curve. If there are more, every second point is dropped.
-_MOST_POINTS = 10_000
+_MAX_POINTS = 10_000
 
 
 class Onlooker:
@@ -53,7 +53,7 @@ class Onlooker:
         self._broker: dict[str, Any] = {"state": "connecting", "why": "", "version": "", "user": ""}
         self._depths: dict[str, dict[str, int]] = {}
         self._unseen: dict[str, str] = {}
-        self._glimpse: Glimpse | None = None
+        self._glimpse: RunStatus | None = None
         self._heard_at = 0.0
         self._points: dict[int, tuple[float, dict[str, Any]]] = {}
         self._thread = threading.Thread(target=self._follow, name="onlooker", daemon=True)
@@ -159,7 +159,7 @@ class Onlooker:
             self._see("status", None)
         return channel
 
-    def _show(self, glimpse: Glimpse | None, is_new: bool) -> None:
+    def _show(self, glimpse: RunStatus | None, is_new: bool) -> None:
         if glimpse is None:
             return
         with self._lock:
@@ -169,7 +169,7 @@ class Onlooker:
             self._heard_at = time.time() if is_new else min(glimpse.at, time.time())
             version = glimpse.evaluated_version
             if version is not None:
-                if len(self._points) >= _MOST_POINTS:
+                if len(self._points) >= _MAX_POINTS:
                     self._points = dict([*self._points.items()][::2])
                 # The last version is evaluated again, on test examples.
                 first, _ = self._points.get(version, (glimpse.elapsed_s, {}))

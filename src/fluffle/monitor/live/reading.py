@@ -25,7 +25,7 @@ from fluffle.config.differences import shortened
 from fluffle.monitor.standstill import why_it_waits
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.run_status import MOST_BYTES, Glimpse, glimpse_of
+from fluffle.schemas.run_status import MAX_BYTES, RunStatus, glimpse_of
 
 _log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ POINTS, METRICS, ROWS, BARS, REASONS = 240, 4, 20, 20, 12
 #: The maximum length of a name and of a sentence.
 _NAME, _TEXT = 80, 240
 #: The maximum number of workers that are listed separately. The workers' names come from messages.
-_MOST_WORKERS = 10_000
+_MAX_WORKERS = 10_000
 #: The columns of the table of recent updates, and their names on the page.
 _RECENT = {
     **{"client": "client", "worker": "worker", "base_version": "base", "version": "version"},
@@ -105,7 +105,7 @@ class RunReading:
             before, self._workers, self._evaluated = None, {}, {}
         work, evaluated = view.work_since(ledger, before), view.evaluations_since(ledger, before)
         for name, more in work.items():
-            if name in self._workers or len(self._workers) < _MOST_WORKERS:
+            if name in self._workers or len(self._workers) < _MAX_WORKERS:
                 worker = self._workers.setdefault(name, view.Work())
                 worker.updates += more.updates
                 worker.train_s += more.train_s
@@ -152,7 +152,7 @@ class RunReading:
         }
         return {name: _finite(value) for name, value in found.items()}
 
-    def _worker_rows(self, live: Glimpse | None) -> list[dict[str, Any]]:
+    def _worker_rows(self, live: RunStatus | None) -> list[dict[str, Any]]:
         """Returns the workers with the newest sign of life: a message or a counted update."""
         sites = {site.name for site in self._facts.sites} if self._facts else set()
         said = live.present if live else ()
@@ -174,7 +174,7 @@ class RunReading:
             )
         return rows
 
-    def _site_rows(self, live: Glimpse | None) -> list[dict[str, Any]]:
+    def _site_rows(self, live: RunStatus | None) -> list[dict[str, Any]]:
         heard = {one.name: one.heard_at for one in live.present} if live else {}
         return [
             {
@@ -186,17 +186,17 @@ class RunReading:
         ]
 
 
-def glimpse_in(folder: Path, run_id: str) -> Glimpse | None:
+def glimpse_in(folder: Path, run_id: str) -> RunStatus | None:
     """Returns the last state that the leader wrote into the run folder; None if there is none."""
     try:
         with (folder / LIVE).open("rb") as file:
-            live = glimpse_of(file.read(MOST_BYTES + 1))
+            live = glimpse_of(file.read(MAX_BYTES + 1))
     except OSError:
         return None
     return live if live is not None and live.run_id == run_id else None
 
 
-def for_page(live: Glimpse, shift_s: float = 0.0) -> dict[str, Any]:
+def for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
     """Returns the last state of the run that the leader has published, in the form for the page.
     shift_s: how far the leader's clock is behind this machine's.
     """

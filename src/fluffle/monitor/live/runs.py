@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fluffle.monitor.live.onlooker import Onlooker
 
 #: The maximum number of runs in the list. The runs that changed last come first.
-MOST_RUNS = 100
+MAX_RUNS = 100
 #: The folders are searched again only after this time, in seconds.
 _FRESH_S = 0.5
 #: The fields of a run in the list.
@@ -62,7 +62,7 @@ class Runs:
 
     def _find(self) -> None:
         found = [place for folder in self._folders for place in _run_folders(folder)]
-        newest = sorted(found, key=lambda one: -one[0])[:MOST_RUNS]
+        newest = sorted(found, key=lambda one: -one[0])[:MAX_RUNS]
         labels = _labels([folder for _, folder in newest])
         self._readings = {
             label: self._readings.get(label) or RunReading(folder, label)

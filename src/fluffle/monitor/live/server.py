@@ -34,7 +34,7 @@ _EVERY_S, _QUIET_S = 1.0, 10.0
 #: How soon a stream notices that the server should end.
 _NOTICE_S = 0.2
 #: The maximum number of open pages. Further pages get an error and can try again later.
-_MOST_PAGES = 64
+_MAX_PAGES = 64
 _FILES = {
     "/": ("page.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
@@ -68,7 +68,7 @@ class LiveServer:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             self._socket.bind((address, port))
-            self._socket.listen(_MOST_PAGES)
+            self._socket.listen(_MAX_PAGES)
         except OSError as error:
             self._socket.close()
             raise UserError(
@@ -81,7 +81,7 @@ class LiveServer:
         self._server = uvicorn.Server(
             uvicorn.Config(
                 app, log_config=None, log_level="warning", access_log=False, lifespan="off",
-                limit_concurrency=_MOST_PAGES, timeout_graceful_shutdown=3, server_header=False,
+                limit_concurrency=_MAX_PAGES, timeout_graceful_shutdown=3, server_header=False,
                 headers=[*_HEADERS.items()],
             )
         )  # fmt: skip

@@ -10,7 +10,7 @@ from fluffle.results.report.data import Floats, RunData
 
 
 @dataclass(frozen=True)
-class Spent:
+class Costs:
     """Everything that a run has cost up to a version."""
 
     updates: int
@@ -41,12 +41,12 @@ def worker_hours(run: RunData, until_s: Floats) -> Floats:
     return total / 3600
 
 
-def spent(run: RunData, version: int) -> Spent:
+def spent(run: RunData, version: int) -> Costs:
     """Returns what the run had cost when this version was made. Version -1 is the last one."""
     made_s = run.versions.made_s[version]
     hours = float(worker_hours(run, np.array([made_s]))[0])
     table = run.experiment.cost
-    return Spent(
+    return Costs(
         updates=int(run.versions.updates[version]),
         time_s=float(made_s),
         bytes=int(run.versions.bytes[version]),

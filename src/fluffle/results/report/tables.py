@@ -15,7 +15,7 @@ from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
 from fluffle.results.report.comparison import last_measured, main_metric, paired
-from fluffle.results.report.costs import Spent, common_currency, reached, spent, target_of
+from fluffle.results.report.costs import Costs, common_currency, reached, spent, target_of
 from fluffle.results.report.curves import ACCURACIES, metric_label
 from fluffle.results.report.data import RunData
 from fluffle.results.report.series import Series, are_groups, differing, series_of
@@ -82,7 +82,7 @@ def to_target(runs: list[RunData]) -> list[Row]:
     there = [[_at_target(run, target) for run in one.runs] for one in series]
     has_cost = any(s is not None and s.cost is not None for group in there for s in group)
     currency = common_currency(runs)
-    measures: list[tuple[str, Callable[[Spent], float | None], Form]] = [
+    measures: list[tuple[str, Callable[[Costs], float | None], Form]] = [
         ("updates", lambda s: s.updates, _counts),
         ("time", lambda s: s.time_s, _durations),
         ("sent", lambda s: s.bytes, _sizes),
@@ -243,7 +243,7 @@ def _never(series: Series) -> str:
 # ---- values
 
 
-def _at_target(run: RunData, target: float) -> Spent | None:
+def _at_target(run: RunData, target: float) -> Costs | None:
     version = reached(run, target)
     return None if version is None else spent(run, version)
 
