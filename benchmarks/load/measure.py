@@ -46,6 +46,7 @@ epochs = 5
 [participation]
 pause_s = [0.0, {pause_s}]
 [aggregation]
+strategy = "fedbuff"
 quorum = {quorum}
 [evaluation]
 every_updates = 0
@@ -62,6 +63,7 @@ clients = {workers}
 optimizer = "sgd"
 learning_rate = 0.01
 [aggregation]
+strategy = "fedbuff"
 quorum = {workers}
 deadline_s = 600.0
 [evaluation]
@@ -77,6 +79,8 @@ name = "mnist-mlp"
 clients = 100
 [partition]
 examples_per_client = 100
+[aggregation]
+strategy = "fedbuff"
 [evaluation]
 every_updates = 100
 examples = 1000

@@ -1,5 +1,4 @@
-"""Measures the time and traffic of users' models: arrays, adapters, several kinds of Keras models,
-and methods.
+"""Measures the time and traffic of users' models: adapters, kinds of Keras models, and methods.
 
     python benchmarks/models/measure.py                    # all tables, one after the other
     python benchmarks/models/measure.py lora methods       # only these tables
@@ -21,18 +20,14 @@ sys.path[:0] = [str(FOLDER), str(FOLDER.parent)]
 #: The runs of the table ``methods`` find their task in this folder.
 os.environ["FLUFFLE_TASK"] = str(FOLDER)
 
-PARTS = ("arrays", "lora", "speed", "methods")
+PARTS = ("lora", "speed", "methods")
 #: The tables whose settings a search has chosen.
 SEARCHED = ("lora", "methods")
 
 
 def measure(part: str, options: argparse.Namespace) -> None:
     """Print one table, or the settings that a search tries for it."""
-    if part == "arrays":
-        import arrays
-
-        print("\n".join(arrays.measure()))
-    elif part == "lora":
+    if part == "lora":
         import lora
 
         lora.search() if options.search else lora.measure(options.seeds)

@@ -34,6 +34,8 @@ name = "digits-lr"
 clients = 4
 [participation]
 pause_s = [0.2, 0.4]
+[aggregation]
+strategy = "fedbuff"
 [evaluation]
 every_updates = 0
 """
@@ -133,12 +135,12 @@ def main() -> None:
                     flush=True,
                 )
     print(f"\n{platform.machine()}, {os.cpu_count()} cores\n")
-    print("| signal | new leader after | its first version after | aim |")
-    print("| --- | --- | --- | --- |")
-    for name, bound in (("SIGKILL", "10 s"), ("SIGSTOP", "")):
+    print("| signal | new leader after | its first version after |")
+    print("| --- | --- | --- |")
+    for name in cases:
         if taken[name]:
             led, made = (_spread([pair[i] for pair in taken[name]]) for i in (0, 1))
-            print(f"| {name} | {led} | {made} | {bound} |")
+            print(f"| {name} | {led} | {made} |")
 
 
 def _spread(values: list[float]) -> str:

@@ -26,21 +26,8 @@ def part(monkeypatch: pytest.MonkeyPatch) -> Any:
         return importlib.import_module(name)
 
     yield load
-    for name in {"arrays", "lora", "methods", "speed", "sweep", "zoo"} - before:
+    for name in {"lora", "methods", "speed", "sweep", "zoo"} - before:
         sys.modules.pop(name, None)
-
-
-def test_an_update_of_arrays_is_timed_without_its_training(
-    part: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Given a small model
-    arrays = part("arrays")
-    monkeypatch.setattr(arrays.Nothing, "sizes", {"w": (4, 3)})
-    # When trainer and run are measured
-    _, _, *rows = arrays.measure(updates=20, rounds=1)
-    # Then there is a time for each, and a run's is the longer
-    trainer, run = (float(row.split(" | ")[1]) for row in rows)
-    assert 0 <= trainer < run
 
 
 def test_the_methods_are_experiments_that_are_let_in(part: Any) -> None:
