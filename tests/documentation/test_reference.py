@@ -15,7 +15,8 @@ from fluffle.commands.app import app
 from fluffle.config.keys import _keys_of, find, sections
 from fluffle.schemas.aggregation import CustomParameters, strategies
 from fluffle.schemas.experiment import Experiment
-from tests.docs import reference
+from fluffle.schemas.table import MayChange
+from tests.docs import reference, text_of
 
 
 class Bare(BaseModel):
@@ -120,3 +121,26 @@ def test_a_key_without_a_comment_would_be_seen() -> None:
     said, silent = _keys_of("bare", Bare)
     assert said.meaning == "What is said."
     assert silent.meaning == ""
+
+
+def test_the_manual_names_the_keys_that_may_change_during_a_run_and_no_others() -> None:
+    tables = [*Experiment.table_types().items()]
+    tables += [("aggregation", table) for table in strategies().values()]
+    marked = {
+        f"{name}.{key}"
+        for name, table in tables
+        for key, field in table.model_fields.items()
+        if any(isinstance(mark, MayChange) for mark in field.metadata)
+    }
+    # These have the mark only because earlier releases stored the same setting in another form.
+    marked -= {"task.validation", "devices.trace", "devices.hardware"}
+    section = text_of("docs/operations.md").partition("## Change a run")[2].partition("\n## ")[0]
+    words = re.findall(r"`(.+?)`", section)
+    named = {
+        key
+        for key in BY_NAME
+        if key in words
+        or key.removeprefix("experiment.") in words
+        or f"[{key.partition('.')[0]}]" in words
+    }
+    assert named == marked
