@@ -76,6 +76,7 @@ nav:
       - Reference: reference/index.md
       - Every key: reference/experiment.md
       - Every command: reference/commands.md
+      - Every public name: reference/python.md
   - 中文:
       - 快速上手: zh/index.md
       - 模拟: zh/simulate.md

@@ -1,7 +1,7 @@
-"""Generate the reference from the code: every experiment key and every command.
+"""Generate the reference from the code: every experiment key, command and public name.
 
-``python scripts/reference.py`` writes ``docs/reference/keys.toml`` and ``commands.txt`` for
-readers of the repository. ``make docs`` shows the same content as pages.
+``python scripts/reference.py`` writes ``docs/reference/keys.toml``, ``commands.txt`` and
+``python.md`` for readers of the repository. ``make docs`` shows the same content as pages.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
+import public_names
 import typer
 
 from fluffle.commands.app import app
@@ -159,7 +160,11 @@ def _markdown_table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> s
 
 
 #: The generated files in the repository, and the functions that return their content.
-FILES = {"keys.toml": lambda: text_of(sections()), "commands.txt": commands_text}
+FILES = {
+    "keys.toml": lambda: text_of(sections()),
+    "commands.txt": commands_text,
+    "python.md": public_names.page,
+}
 
 if __name__ == "__main__":
     for name, made in FILES.items():

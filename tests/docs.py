@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[1]
 sys.path.append(str(ROOT / "scripts"))  # as mkdocs does
 
 import modules as modules  # noqa: E402
+import public_names as public_names  # noqa: E402
 import reference  # noqa: E402
 
 #: Pages that a build of the site generates.
