@@ -3,7 +3,7 @@
 The tables are text, because lists in messages must be short. The text has the table itself and not
 the path of its file, because other machines do not have this file. ``fluffle.config.device_files``
 reads the CSV files of an experiment. This module checks the tables at the sender and at the
-receiver. Ledgers of release 26beb61 have the paths of these files instead of the tables.
+receiver. Ledgers of the preview of 0.1.0 have the paths of these files instead of the tables.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ def text_of(rows: Sequence[Row]) -> str:
 
 
 def is_path(text: str) -> bool:
-    """Returns whether the text is the path of a CSV file and not a table. Ledgers of release
-    26beb61 have the paths of CSV files instead of tables.
+    """Returns whether the text is the path of a CSV file and not a table. Ledgers of the preview
+    of 0.1.0 have the paths of CSV files instead of tables.
     """
     try:
         return not rows_of(text)

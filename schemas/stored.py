@@ -1,7 +1,7 @@
 """Converts experiments in ledgers of earlier releases to the present form.
 
-Release 26beb61 stored every key of every strategy. If a default has changed since that release,
-this module writes the old default into the experiment. A run is therefore verified, replayed and
+The preview of 0.1.0 stored every key of every strategy. If a default has changed since then, this
+module writes the old default into the experiment. A run is therefore verified, replayed and
 resumed by the rules with which the run began.
 """
 
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-#: 26beb61 stored this key for every strategy. Later releases store this key only for fedasync,
-#: whose rules have not changed.
+#: The preview of 0.1.0 stored this key for every strategy. Later releases store this key only for
+#: fedasync, whose rules have not changed.
 _OF_FIRST = "mixing"
 
 

@@ -12,8 +12,8 @@ deltas::
 In the paper, updates are never stale. In concurrent mode, clients start from different versions.
 The mean of the clients' weights would undo what the model has learned since these versions. So
 Fluffle uses the second equation in concurrent mode. Fluffle also uses the second equation if other
-steps, such as noise, are applied to updates, because these steps need deltas. Release 26beb61
-averaged s(tau) n_k w_k in concurrent mode. Runs that were started with release 26beb61 continue
+steps, such as noise, are applied to updates, because these steps need deltas. The preview of
+0.1.0 averaged s(tau) n_k w_k in concurrent mode. Runs that were started with that release continue
 with this equation, because their ledgers are read with ``averages = "weights"``.
 """
 
@@ -59,8 +59,8 @@ class FedAvgParameters(WeightedParameters):
 
     strategy: Literal["fedavg"] = "fedavg"
     #: In concurrent mode, "weights" averages the clients' weights. This average partly undoes what
-    #: other clients have learned in the meantime. Runs that were started with release 26beb61 use
-    #: "weights". Default: average the clients' deltas.
+    #: other clients have learned in the meantime. Runs that were started with the preview of 0.1.0
+    #: use "weights". Default: average the clients' deltas.
     averages: Literal["weights"] | None = None
 
     def make(self, experiment: Experiment) -> Strategy:

@@ -3,7 +3,7 @@ dtypes.
 
 ``total += weight * values`` would create a temporary float64 array for each update, or round the
 product to float32. Here, the product is computed in float64 and in small blocks, so it is exact and
-needs no copy of the update. benchmarks/folding has the measurements.
+needs no copy of the update.
 """
 
 from __future__ import annotations

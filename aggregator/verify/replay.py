@@ -110,11 +110,11 @@ def replay(ledger: LedgerReader) -> ReplayResult:
 
 
 def _refuse_two_rules(ledger: LedgerReader, experiment: Experiment) -> None:
-    """Raises: UserError if the run has versions of two kinds: first averages of weights (release
-    26beb61), then averages of deltas (release 6f1d0fa).
+    """Raises: UserError if the run has versions of two kinds: first averages of weights (the
+    preview of 0.1.0), then averages of deltas (0.1.0).
 
-    Updates of release 26beb61 have empty ``norms``. This release always continues a run with the
-    rule of the run's first versions.
+    Updates of the preview have empty ``norms``. This release always continues a run with the rule
+    of the run's first versions.
     """
     table = experiment.aggregation
     concurrent = experiment.participation.mode == "concurrent"
@@ -123,7 +123,7 @@ def _refuse_two_rules(ledger: LedgerReader, experiment: Experiment) -> None:
     of_updates = "updates WHERE disposition = 'counted' AND version > 0 AND norms"
     if ledger.count(f"{of_updates} = '{{}}'") and ledger.count(f"{of_updates} != '{{}}'"):
         raise UserError(
-            f"the versions in {ledger.folder} cannot be recomputed: release 26beb61 of Fluffle "
+            f"the versions in {ledger.folder} cannot be recomputed: the preview of Fluffle 0.1.0 "
             "started this run and averaged weights, and a later release continued it and averaged "
             "deltas. To check only the run's record, run fluffle verify without --replay"
         )
