@@ -139,7 +139,7 @@ class ResidentService(Service):
             return not self._stay
         if not model.plan.admits(self._client):
             self._wait_for_list(
-                f"run {run_id} does not admit {self._client}. The coordinator must add this name "
+                f"run {run_id} does not admit {self._client}. The organiser must add this name "
                 "to participation.residents, and start the aggregator again"
             )
             return False
@@ -352,6 +352,6 @@ class ResidentService(Service):
             _log.warning(
                 f"the update for version {turn.version} is too old to count. During the "
                 f"training, the run made {newer} newer versions, but aggregation.max_staleness "
-                f"allows only {limit}. Ask the coordinator to increase this key.",
+                f"allows only {limit}. Ask the organiser to increase this key.",
                 extra={"kind": "too stale", "every_s": _STALE_EVERY_S},
             )

@@ -135,7 +135,7 @@ def init(
     """Create a site's folder from an invitation: settings, a policy to edit, and a password or
     key.
 
-    invitation: The file from the coordinator.
+    invitation: The file from the organiser.
     service: Also write files for a service that keeps the site running, even after a restart of the
         machine.
     """
@@ -171,7 +171,7 @@ def accept(folder: Folder, certificate: Path) -> None:
     """Install the certificate and its key. A running site starts to use the new certificate by
     itself.
 
-    certificate: The certificate from the coordinator.
+    certificate: The certificate from the organiser.
     """
     site = SiteFolder.read(folder)
     until = _keys().accept(folder, site.name, certificate)
@@ -228,7 +228,7 @@ def _ask(site: SiteFolder) -> None:
     keys = _keys()
     file = keys.make_request(site.folder, site.name)
     typer.echo(
-        f"Send {file} to the coordinator. When you receive the certificate, run fluffle site "
+        f"Send {file} to the organiser. When you receive the certificate, run fluffle site "
         f"accept {site.folder} {site.name}.pem. Key (SHA-256): {keys.fingerprint(file)}"
     )
 
@@ -244,7 +244,7 @@ def _keys() -> ModuleType:
 def check(folder: Folder, experiment: Path | None = None) -> None:
     """Train once on the site's data and show what would be sent. Nothing is sent.
 
-    experiment: The coordinator's experiment file. Default: a minimal experiment.
+    experiment: The organiser's experiment file. Default: a minimal experiment.
     """
     from fluffle.schemas.masking import signer_key
     from fluffle.sites.trial import dry_run

@@ -10,7 +10,7 @@
     audit.jsonl        what the site received and sent (``fluffle.worker.site.audit``)
     clients/           the state that the site keeps between trainings, such as personal layers
 
-An invitation is one JSON file from the coordinator. An invitation with a password must be sent over
+An invitation is one JSON file from the organiser. An invitation with a password must be sent over
 a secure channel. If the invitation has no password, the site creates its own key.
 """
 
@@ -42,7 +42,7 @@ KIND = "fluffle-invitation"
 
 @dataclass
 class Invitation:
-    """The file that a coordinator sends to a new site, with what the site needs to connect."""
+    """The file that an organiser sends to a new site, with what the site needs to connect."""
 
     name: str
     broker: str
@@ -150,7 +150,7 @@ class SiteFolder:
         if cert is None and there(PASSWORD) is None and there(NEW_KEY) is not None:
             raise UserError(
                 f"{self.name} has no certificate yet. Send {self.name}.request.pem to the "
-                "coordinator. When the certificate arrives, run: fluffle site accept "
+                "organiser. When the certificate arrives, run: fluffle site accept "
                 f"{self.folder} CERTIFICATE"
             )
         return completed(

@@ -1,13 +1,13 @@
-"""Keys that sites create themselves, and the coordinator's certificates for these keys.
+"""Keys that sites create themselves, and the organiser's certificates for these keys.
 
-    site                         coordinator
+    site                         organiser
     key.pem.new stays here
     NAME.request.pem  ────────>  checks the name, signs
     key.pem, cert.pem <────────  NAME.pem
 
 A request has the format PKCS #10 (RFC 2986). The request's common name is the client id, and
 RabbitMQ uses this name as the user's name (``ssl_cert_login_from = common_name``). Keys are on the
-curve P-256. An authority is a key and a certificate (PEM): Fluffle creates one, or the coordinator
+curve P-256. An authority is a key and a certificate (PEM): Fluffle creates one, or the organiser
 already has one. This module needs cryptography (fluffle[secure]).
 """
 
@@ -71,7 +71,7 @@ def make_authority(folder: Path) -> None:
 
 
 def make_request(folder: Path, name: str) -> Path:
-    """Create a site's key, and a request that the coordinator must sign. Raises: UserError."""
+    """Create a site's key, and a request that the organiser must sign. Raises: UserError."""
     key = ec.generate_private_key(ec.SECP256R1())
     made = x509.CertificateSigningRequestBuilder().subject_name(_name(name)).sign(key, SHA256())
     path = folder / f"{name}.request.pem"
@@ -81,7 +81,7 @@ def make_request(folder: Path, name: str) -> Path:
 
 
 def fingerprint(request: Path) -> str:
-    """Returns the SHA-256 hash of the key in a certificate request. The coordinator and the site
+    """Returns the SHA-256 hash of the key in a certificate request. The organiser and the site
     compare this hash, for example by telephone.
     """
     key = _load(x509.load_pem_x509_csr, request, "a certificate request").public_key()

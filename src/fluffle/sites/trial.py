@@ -24,7 +24,7 @@ from fluffle.worker.site.service import ResidentService
 def dry_run(site: SiteFolder, policy: SitePolicy, file: Path | None) -> list[str]:
     """Train once on the site's data, and return what the site would send. Nothing is sent.
 
-    file: the coordinator's experiment. Raises: UserError if the site would send nothing.
+    file: the organiser's experiment. Raises: UserError if the site would send nothing.
     """
     experiment = _experiment(site, policy, file)
     strategy = make_strategy(experiment)
@@ -63,7 +63,7 @@ def dry_run(site: SiteFolder, policy: SitePolicy, file: Path | None) -> list[str
 
 
 def _experiment(site: SiteFolder, policy: SitePolicy, file: Path | None) -> Experiment:
-    """Returns the coordinator's experiment, or a minimal one that the policy allows."""
+    """Returns the organiser's experiment, or a minimal one that the policy allows."""
     if file is not None:
         return load_experiment(file, [], {})
     steps: list[dict[str, Any]] = []
