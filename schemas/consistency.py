@@ -19,6 +19,7 @@ from fluffle.schemas.privacy import check_privacy
 from fluffle.schemas.secure import check_secure
 from fluffle.schemas.steps import remembers
 from fluffle.schemas.table import NoEffect, Table, check_idle_keys
+from fluffle.schemas.training import ENGINES_WITH_LANES
 
 if TYPE_CHECKING:
     from fluffle.schemas.experiment import Experiment
@@ -185,7 +186,7 @@ def _check_steps(experiment: Experiment) -> None:
         raise NoEffect("training.epochs", "beside training.steps")
     devices = experiment.devices or DevicesTable()
     others = {
-        "training.engine = 'jax'": training.engine == "jax",
+        f"training.engine = {training.engine!r}": training.engine in ENGINES_WITH_LANES,
         "training.algorithm = 'fedrep'": training.algorithm == "fedrep",
         "devices.stragglers": devices.effective("stragglers"),
         "devices.seconds_per_example": devices.effective("seconds_per_example"),

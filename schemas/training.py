@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 from pydantic import Field
 
 from fluffle.schemas.schedules import Schedule
 from fluffle.schemas.table import NonNegative, OnlyWith, PlanTable, Positive, Scalar, Table
+
+#: ``worker/engines/registry.py`` has an engine for each of these names.
+EngineName = Literal["tensorflow", "jax"]
+ENGINE_NAMES: tuple[str, ...] = get_args(EngineName)
+DEFAULT_ENGINE = "tensorflow"
+#: The engines that train several clients in one step.
+ENGINES_WITH_LANES = ("jax",)
 
 
 class TrainingTable(PlanTable):
@@ -19,12 +26,13 @@ class TrainingTable(PlanTable):
     #: trains several clients together, at most as many as the key ``lanes`` says. auto: fluffle run
     #: selects jax if JAX is installed, supports all settings of the run and is not slower for the
     #: run's model; otherwise tensorflow. Default: tensorflow.
-    engine: Literal["tensorflow", "jax", "auto"] | None = None
+    engine: Literal[EngineName, "auto"] | None = None
     #: jax, auto: the largest number of clients that train together in one step. Default: up to 8
     #: under the virtual clock if the model is small and all clients have equally many examples;
     #: otherwise 1. On CPUs, clients always train alone if their model has convolutions.
     lanes: Annotated[
-        Annotated[int, Field(ge=1, le=4096)] | None, OnlyWith("engine", ("jax", "auto"))
+        Annotated[int, Field(ge=1, le=4096)] | None,
+        OnlyWith("engine", (*ENGINES_WITH_LANES, "auto")),
     ] = None
     #: How many times a client trains on all its examples in one turn.
     epochs: int = Field(1, ge=1, le=2**31 - 1)

@@ -23,7 +23,7 @@ from fluffle.plugins.user_code import give
 from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, UserError, transforms
 from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.tensors import spec, tensors_sha256
-from fluffle.worker.checks.dry_run import try_out
+from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.engines.tensorflow.trainer import Trainer, TrainingResult
 from fluffle.worker.services.answers import delta
 from fluffle.worker.tasks.registry import load_task

@@ -7,58 +7,30 @@ the reason.
 from __future__ import annotations
 
 import inspect
-import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
-from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluffle.base.errors import printable
-from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan, UserError, data
-from fluffle.schemas.messages import MAX_METRICS, VALIDATION
+from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tensors import spec
-from fluffle.worker.checks.data_warnings import doubt
-from fluffle.worker.checks.labels import (
-    check_arrays,
-    check_labels,
-    check_last_layer,
-    check_outputs,
-    check_tokens,
-)
-from fluffle.worker.checks.missing_values import check_numbers
-from fluffle.worker.checks.model_warnings import advise, log
+from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.engines.arrays import NO_STRAGGLERS, accepted, numbers, travelling
-from fluffle.worker.engines.runtime import check_installed
+from fluffle.worker.engines.registry import engine_of
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.by_client import ByClient
-from fluffle.worker.tasks.clone import batch_of
-from fluffle.worker.tasks.losses import compile_model, named_accuracy
-from fluffle.worker.tasks.registry import TASKS, load_task, trying
-from fluffle.worker.tasks.structure import count_of, mapped, named_leaves
-from fluffle.worker.tasks.task import Examples, StreamedTask, Task, examples_of
-from fluffle.worker.tasks.weighting import along, weights_of
+from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.structure import count_of
+from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.training.message_size import check_fits
 
 if TYPE_CHECKING:
-    import keras
+    pass
 
 
-_BATCH = 2
-#: Optimizers for which each parameter has its own key in [training].
-_FUSED = ("sgd", "adam")
 #: The arguments of an ArrayTask's ``train``.
 _GIVEN = ("weights", "client", "rng", "state")
-#: An evaluation adds at most this number of metrics about differences between clients.
-_BY_CLIENT = 8
-
-#: The tasks that this process has tried.
-_tried: WeakSet[Task] = WeakSet()
 
 
 def check(experiment: Experiment, code: Path | None = None) -> None:
@@ -69,180 +41,16 @@ def check(experiment: Experiment, code: Path | None = None) -> None:
     """
     table = experiment.task
     task = load_task(Plan.of(experiment, "delta", code=code))
-    if experiment.training.engine == "jax":
-        trying(task, lambda: _trace(task, experiment))
-    elif isinstance(task, ArrayTask):
+    engine = engine_of(experiment.training)
+    if isinstance(task, ArrayTask) and engine.trains_array_tasks:
         _try_out_arrays(task, experiment)
         return
-    else:
-        _check_on_tensorflow(task, experiment)
+    engine.check(task, experiment)
     if table.clients:
         trying(task, lambda: task.client_indices("0"))
     if experiment.evaluation.by_client:
         total = count_of(examples_of(task, "test").y)
         trying(task, lambda: ByClient(task, np.arange(total, dtype=np.int32)))
-
-
-def _check_on_tensorflow(task: Task, experiment: Experiment) -> None:
-    training = experiment.training
-    if experiment.task.clients:
-        check_installed()
-    if training.optimizer_parameters is not None or training.optimizer.lower() not in _FUSED:
-        from fluffle.worker.training.keras_optimizers import of_keras
-
-        of_keras(training)
-    if experiment.weights is not None or training.algorithm is not None:
-        trying(task, lambda: _check_groups(task, experiment))
-    if user_code.is_custom(experiment.task.name):
-        trying(task, lambda: try_out(task, experiment=experiment))
-        _tried.add(task)
-
-
-def _trace(task: Task, experiment: Experiment) -> None:
-    """Try a task on the JAX engine. Raises: UserError; errors of the task."""
-    from fluffle.worker.engines.registry import jax_trainer
-    from fluffle.worker.training.building import new_model
-    from fluffle.worker.training.variables import has_own
-
-    trainer = jax_trainer(Plan.of(experiment, "delta", code=task.code_dir))
-    model = new_model(task)
-    advise(task, model, experiment)
-    check_last_layer(model)
-    for part in ("dataset", "test"):
-        examples = examples_of(task, part)
-        check_arrays(part, examples)
-        check_outputs(task, part, examples, model)
-        check_labels(task, part, examples, model)
-        check_tokens(task, part, examples, model)
-        if not (has_own(model, "train_step") or has_own(model, "test_step")):
-            compile_model(task, model, "sgd")
-            trying(task, partial(check_numbers, task, model, part))
-    if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
-        trying(task, partial(doubt, task, model))
-    if experiment.task.clients:
-        _check_metrics(trainer.trace(), experiment)
-
-
-def try_once(task: Task) -> None:
-    """Try a task from a file before a worker trains it. Each process tries a task only once.
-
-    Does nothing if ``check`` has tried the task, if the task comes with Fluffle, or if its
-    examples are not in memory. Raises: UserError; errors of the task.
-    """
-    if type(task) in TASKS.values() or isinstance(task, ArrayTask | StreamedTask) or task in _tried:
-        return
-    from fluffle.worker.training.building import seeded
-
-    with seeded(task.seed):  # only one thread at a time may build a model
-        if task not in _tried:
-            try_out(task, ("dataset",))
-            _tried.add(task)
-
-
-def try_out(
-    task: Task, parts: Sequence[str] = ("dataset", "test"), experiment: Experiment | None = None
-) -> None:
-    """Try the task's methods on a few examples. Raises: UserError if a method does not work.
-
-    parts: which parts of the examples this process has. experiment: if it is known, the model
-    and the metrics must fit it.
-    """
-    import tensorflow as tf
-
-    from fluffle.worker.engines.tensorflow.batches import tensor
-    from fluffle.worker.engines.tensorflow.gradients import gradients_of
-    from fluffle.worker.engines.tensorflow.own_step import NO_STREAM
-    from fluffle.worker.training.building import new_model
-    from fluffle.worker.training.variables import has_own, parameters_of, values_of
-    from fluffle.worker.training.weight_groups import Travel, check_travels
-
-    model = new_model(task)
-    if experiment is not None:
-        travel = None if experiment.weights is None else Travel(experiment.weights, model)
-        check_travels(model, travel, 2 if experiment.aggregation.strategy == "scaffold" else 1)
-        advise(task, model, experiment)
-    own_step, own_test = has_own(model, "train_step"), has_own(model, "test_step")
-    if isinstance(task, StreamedTask) and (own_step or own_test):
-        raise UserError(NO_STREAM)
-    if not own_step or not model.compiled:
-        compile_model(task, model, "sgd")
-    check_model(model)
-    check_last_layer(model)
-    values_of(model)  # raises an error if a weight cannot be sent
-    parameters = [v.value for v in parameters_of(model)]
-    for part in parts:
-        examples = examples_of(task, part)
-        check_arrays(part, examples)
-        first = itemgetter(slice(batch_of(model) or _BATCH))
-        x, y = (mapped(partial(tensor, part=part), mapped(first, one)) for one in examples)
-        check_outputs(task, part, examples, model)
-        check_tokens(task, part, examples, model)
-        if own_step and part == "dataset":
-            _step_itself(model, "train_step", (task.preprocess(x), y))
-            continue
-        if own_test and part == "test":
-            found = _step_itself(model, "test_step", (task.preprocess(x), y))
-            _check_metrics(found, experiment)
-            return
-        with _measured(own_step and model.loss is None), tf.GradientTape() as tape:
-            predicted = _predicted(task, model, part, x)
-            check_labels(task, part, examples, model)
-            try:
-                loss = model.compute_loss(x, y, predicted, training=part == "dataset")
-                model.compute_metrics(x, y, predicted)
-            except Exception as error:
-                cause = error.__cause__ or error  # Keras may wrap the error in a longer error
-                raise UserError(
-                    f"{part}(): the loss or a metric fails. For one example, the model returns "
-                    f"{_shown(predicted)} and y has {_shown(y)}: {printable(str(cause), 300)}"
-                ) from error
-        if part == "dataset":
-            gradients_of(tape, loss, parameters)
-            _check_weights(task, model, examples, (x, y, predicted))
-        check_numbers(task, model, part)
-    _check_metrics(model.get_metrics_result(), experiment)
-    _check_state(model, task.preprocess(x))
-    has_test = "test" in parts
-    # A sweep warns only once. Workers do not repeat what was said before the run.
-    if log.isEnabledFor(logging.WARNING) and (has_test or not task.clients):
-        doubt(task, model, has_test)
-
-
-@contextmanager
-def _measured(is_doubtful: bool) -> Iterator[None]:
-    """Inside this context, a model is evaluated.
-
-    is_doubtful: whether the evaluation may fail because the model has its own ``train_step``. If it
-    fails, the UserError then says what an evaluation needs.
-    """
-    try:
-        yield
-    except UserError as error:
-        if not is_doubtful:
-            raise
-        raise UserError(
-            "the model has its own train_step(), but cannot be evaluated. Write a test_step(), "
-            "or compile the model with a loss."
-        ) from error
-
-
-def _check_groups(task: Task, experiment: Experiment) -> None:
-    """Raises: UserError if ``[weights]`` does not fit the model, or if the algorithm has a phase
-    for weights that do not exist.
-    """
-    from fluffle.worker.training.algorithms.registry import algorithm_of
-    from fluffle.worker.training.building import new_model
-    from fluffle.worker.training.phases import stages_of
-    from fluffle.worker.training.variables import parameters_of
-    from fluffle.worker.training.weight_groups import Travel
-
-    plan = Plan.of(experiment, "delta", code=task.code_dir)
-    epochs = plan.training.epochs
-    phases = algorithm_of(plan).phases(epochs)
-    if phases or plan.weights is not None:
-        model = new_model(task)
-        groups = None if plan.weights is None else Travel(plan.weights, model).groups
-        stages_of(phases, epochs, groups, len(parameters_of(model)))
 
 
 def _try_out_arrays(task: ArrayTask, experiment: Experiment) -> None:
@@ -284,109 +92,6 @@ def _try_out_arrays(task: ArrayTask, experiment: Experiment) -> None:
             "examples, too. If there is only one set of examples, remove "
             f"{VALIDATION!r} from the metrics' names"
         )
-    _check_metrics(dict(metrics), experiment)
+    check_metrics(dict(metrics), experiment)
     if type(task).dataset is not ArrayTask.dataset and experiment.task.clients:
         trying(task, lambda: task.client_indices("0"))
-
-
-def check_model(model: keras.Model) -> None:
-    """Check that the model can be trained. Raises: UserError."""
-    if not any("float" in v.dtype for v in model.trainable_weights):
-        raise UserError(
-            "the model has no trainable weights. Set trainable = True on the layers that clients "
-            "should train."
-        )
-
-
-def _step_itself(model: keras.Model, method: str, data: tuple[Any, Any]) -> dict[str, Any]:
-    """Returns the result of the model's own step for a batch. Raises: UserError."""
-    found = getattr(model, method)(data)
-    if not isinstance(found, dict) or not found:
-        raise UserError(f"{method}() must return a dict of losses and metrics")
-    return found
-
-
-def _check_weights(
-    task: Task, model: keras.Model, examples: Examples, batch: tuple[Any, Any, Any]
-) -> None:
-    """Check that the loss accepts a weight for each example. Raises: UserError."""
-    weights = weights_of(task, examples)
-    if weights is None:
-        return
-    x, y, predicted = batch
-    try:
-        of_batch = along(weights[: count_of(predicted)], predicted)
-        model.compute_loss(x, y, predicted, of_batch, training=True)
-    except Exception as error:
-        raise UserError(
-            "dataset(): the examples have weights, but the loss cannot use them for outputs of the "
-            f"form {_shown(predicted)}. Remove sample_weights() and class_weight, or write a loss "
-            "that applies these weights itself."
-        ) from error
-
-
-def _predicted(task: Task, model: keras.Model, part: str, x: Any) -> Any:
-    taken = task.preprocess(x)
-    try:
-        return model(taken, training=part == "dataset")
-    except Exception as error:
-        raise UserError(
-            f"{part}(): the model does not accept {_shown(taken)} as an example: "
-            f"{printable(str(error), 300)}"
-        ) from error
-
-
-def _check_metrics(found: dict[str, Any], experiment: Experiment | None) -> None:
-    """Raises: UserError if these metrics cannot be sent, or if the experiment needs a metric that
-    is missing.
-    """
-    by_client = experiment is not None and bool(experiment.evaluation.by_client)
-    stops_by_accuracy = experiment is not None and experiment.experiment.target_accuracy is not None
-    names: list[str] = []
-    found = {"loss": 0.0} | found
-    for name, value in found.items():
-        size = int(np.prod(np.shape(value)))
-        names += [name] if np.ndim(value) == 0 else [f"{name}_{i}" for i in range(size)]
-    most = MAX_METRICS - _BY_CLIENT * by_client
-    if len(names) > most:
-        raise UserError(
-            f"there are {len(names)} metrics, including the loss, but at most {most} can be sent. "
-            "If a metric returns one value for each class, give it average='macro'. Or export the "
-            "model, and measure it yourself."
-        )
-    for name in names:
-        if len(name) > 64:
-            raise UserError(
-                f"the name of the metric {name} has more than 64 characters. Give the metric a "
-                "shorter name with name=…"
-            )
-    if stops_by_accuracy and "accuracy" not in named_accuracy(dict.fromkeys(names, 0.0)):
-        raise UserError(
-            "experiment.target_accuracy would never stop the run, because the task has no "
-            f"accuracy metric (it has {', '.join(names) or 'none'}). Add 'accuracy' to metrics, "
-            "or stop the run with experiment.patience, versions or max_minutes."
-        )
-
-
-def _check_state(model: keras.Model, x: Any) -> None:
-    """Check that clients send the state of every layer. Raises: UserError."""
-    import tensorflow as tf
-
-    from fluffle.worker.training.local_state import recurrent_states
-
-    known = {id(v.value) for v in (*model.variables, *recurrent_states(model))}
-    traced = tf.function(lambda: model(x, training=True), autograph=False)
-    for variable in traced.get_concrete_function().graph.variables:
-        if id(variable) not in known:
-            raise UserError(
-                f"a layer keeps {variable.name} in a variable that is not a weight, so clients "
-                "would not send it. Create this variable with add_weight(…, trainable=False)."
-            )
-
-
-def _shown(part: Any) -> str:
-    """Returns dtype and shape of one example."""
-    shown = []
-    for name, tensor in named_leaves(part, ""):
-        shown.append(f"{name}{' ' * bool(name)}{tensor.dtype.name}{list(tensor.shape[1:])}")
-    return ", ".join(shown)

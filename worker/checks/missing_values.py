@@ -7,7 +7,7 @@ infinite.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -32,8 +32,14 @@ _TRIED = 32
 #: The number of values that are checked at once. A larger number would need more memory.
 _AT_ONCE = 2**22
 
+#: A function of the engine. Given a loss function and weights, it returns the loss and then the
+#: gradients.
+LossAndGradients = Callable[[Callable[[list[Tensor]], Tensor], list[Tensor]], list[Tensor]]
 
-def check_numbers(task: Task, model: keras.Model, part: str) -> None:
+
+def check_numbers(
+    task: Task, model: keras.Model, part: str, differentiate: LossAndGradients
+) -> None:
     """Check whether the model can handle examples of ``dataset()`` or ``test()`` that contain
     NaN or infinity.
 
@@ -41,17 +47,15 @@ def check_numbers(task: Task, model: keras.Model, part: str) -> None:
     its column and its client.
     """
     examples = examples_of(task, part)
-    found: dict[int, str] = {}
+    gaps: dict[int, str] = {}
     for name, array in (*named_leaves(examples.x, "x"), *named_leaves(examples.y, "y")):
         for example, place in _places(array):
-            found.setdefault(example, _described(task, name, array, example, place))
-    for example in sorted(found)[:_TRIED]:
-        given = mapped(partial(_one, example, batch_of(model) or 1), tuple(examples))
-        if _is_learned(task, model, given, part) or not _is_learned(
-            task, model, mapped(_filled, given), part
-        ):
-            continue
-        raise _has_no_loss(task, part, example, found[example])
+            gaps.setdefault(example, _described(task, name, array, example, place))
+    is_learned = partial(_is_learned, task, model, part, differentiate)
+    for example in sorted(gaps)[:_TRIED]:
+        batch = mapped(partial(_one, example, batch_of(model) or 1), tuple(examples))
+        if not is_learned(batch) and is_learned(mapped(_filled, batch)):
+            raise _has_no_loss(task, part, example, gaps[example])
 
 
 def check_finite(task: Task, part: str, indices: NDArray[np.int32]) -> None:
@@ -130,32 +134,20 @@ def _filled(array: NDArray[Any]) -> NDArray[Any]:
     return np.asarray(np.nan_to_num(array, posinf=0.0, neginf=0.0))
 
 
-def _is_learned(task: Task, model: keras.Model, given: Nested, part: str) -> bool:
+def _is_learned(
+    task: Task, model: keras.Model, part: str, differentiate: LossAndGradients, batch: Nested
+) -> bool:
     """Returns whether the loss of a batch is finite. For training examples, the gradients must be
     finite, too.
     """
     import keras
 
-    x, y = mapped(keras.ops.convert_to_tensor, given)
+    x, y = mapped(keras.ops.convert_to_tensor, batch)
     values = [variable.value for variable in model.trainable_variables]
 
     def loss_of(values: Nested) -> Tensor:
         with keras.StatelessScope(zip(model.trainable_variables, values, strict=True)):
             return model.compute_loss(x, y, model(task.preprocess(x), training=False))
 
-    if part != "dataset":
-        found = [loss_of(values)]
-    elif keras.config.backend() == "jax":
-        import jax
-
-        loss, gradients = jax.value_and_grad(loss_of)(values)
-        found = [loss, *gradients]
-    else:
-        import tensorflow as tf
-
-        with tf.GradientTape() as tape:
-            tape.watch(values)
-            loss = loss_of(values)
-        gradients = [one for one in tape.gradient(loss, values) if one is not None]
-        found = [loss, *map(tf.convert_to_tensor, gradients)]
-    return all(np.isfinite(keras.ops.convert_to_numpy(one)).all() for one in found)
+    results = differentiate(loss_of, values) if part == "dataset" else [loss_of(values)]
+    return all(np.isfinite(keras.ops.convert_to_numpy(result)).all() for result in results)

@@ -18,23 +18,17 @@ from fluffle.schemas import Plan
 from fluffle.schemas.algorithms import ALGORITHMS
 from fluffle.schemas.data import PartitionTable
 from fluffle.schemas.experiment import EvaluationTable
-from fluffle.worker.engines.registry import make_trainer
+from fluffle.worker.engines.registry import engine_of, make_trainer
 from fluffle.worker.tasks.registry import TASKS, load_task
 from fluffle.worker.tasks.structure import named_leaves
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.training.interface import LocalTrainer
 
 if TYPE_CHECKING:
-    from fluffle.worker.engines.jax.trainer import JaxTrainer
-    from fluffle.worker.engines.tensorflow.trainer import Trainer
+    from fluffle.worker.training.model_trainer import ModelTrainer
 
-    Adopting = Trainer | JaxTrainer
-
-#: The number of unused trainers that are kept for the next run. A trainer on JAX needs more memory,
-#: because it has its own copy of the examples, and a program for each size of client.
-_IDLE, _IDLE_ON_JAX = 8, 3
-#: The modules of the trainers that can adopt another plan.
-_MODULES = ("fluffle.worker.engines.tensorflow.trainer", "fluffle.worker.engines.jax.trainer")
+    class Adopting(ModelTrainer, LocalTrainer):
+        """A trainer that can continue with another plan."""
 
 
 class Trainers:
@@ -49,24 +43,26 @@ class Trainers:
         self._idle: list[Adopting] = []
         self._lent: list[Adopting] = []
         #: How many trainers were built, and how often a trainer was reused.
-        self.built = self.reused = 0
+        self.built = 0
+        self.reused = 0
 
     def of(self, plan: Plan) -> LocalTrainer:
-        """Returns a trainer for this plan. On TensorFlow, no other thread gets this trainer
-        before ``end`` is called.
+        """Returns a trainer for this plan. Unless the engine trains clients together, no other
+        thread gets this trainer before ``end`` is called.
 
         Raises: the errors of building a trainer.
         """
         with self._lock:
-            # All threads share one trainer on JAX.
-            free = [*filter(_is_on_jax, self._lent), *self._idle]
-            if found := next((one for one in free if _takes(one, plan)), None):
-                if found in self._idle:
-                    self._idle.remove(found)
-                    found.adopt(plan)
+            shared = [lent for lent in self._lent if engine_of(lent.plan.training).trains_together]
+            for candidate in [*shared, *self._idle]:
+                if not _takes(candidate, plan):
+                    continue
+                if candidate in self._idle:
+                    self._idle.remove(candidate)
+                    candidate.adopt(plan)
                     self.reused += 1
-                    self._lent.append(found)
-                return found
+                    self._lent.append(candidate)
+                return candidate
         trainer = make_trainer(plan)
         with self._lock:
             self.built += 1
@@ -76,8 +72,10 @@ class Trainers:
 
     def end(self) -> None:
         """Take back the trainers at the end of a run, so that the next run can use them."""
-        idle, self._lent = [*self._lent, *self._idle], []
-        self._idle = idle[: _IDLE_ON_JAX if any(map(_is_on_jax, idle)) else _IDLE]
+        trainers = [*self._lent, *self._idle]
+        limits = [engine_of(trainer.plan.training).idle_trainers for trainer in trainers]
+        self._lent = []
+        self._idle = trainers[: min(limits, default=0)]
 
 
 def shape_of(plan: Plan) -> Plan:
@@ -86,9 +84,15 @@ def shape_of(plan: Plan) -> Plan:
     """
     return plan.model_copy(
         update={
-            **{"seed": 0, "partition": PartitionTable(), "evaluation": EvaluationTable()},
-            **{"pause_s": (0.0, 0.0), "devices": None, "residents": None, "identity": None},
-            **{"update": None, "sends": "delta"},
+            "seed": 0,
+            "partition": PartitionTable(),
+            "evaluation": EvaluationTable(),
+            "pause_s": (0.0, 0.0),
+            "devices": None,
+            "residents": None,
+            "identity": None,
+            "update": None,
+            "sends": "delta",
             "task": plan.task.model_copy(update={"clients": 0}),
         }
     )
@@ -96,15 +100,11 @@ def shape_of(plan: Plan) -> Plan:
 
 def _can_adopt(trainer: LocalTrainer) -> TypeGuard[Adopting]:
     """Returns whether this trainer can continue with any other plan."""
-    if type(trainer).__module__ not in _MODULES:
+    if not getattr(trainer, "adopts_plans", False):
         return False
     ours = cast("Adopting", trainer)
     is_built_in = ours.plan.training.algorithm in (None, *ALGORITHMS)
     return is_built_in and type(ours.task) in TASKS.values()
-
-
-def _is_on_jax(trainer: Adopting) -> bool:
-    return trainer.plan.training.engine == "jax"
 
 
 def _takes(trainer: Adopting, plan: Plan) -> bool:

@@ -15,22 +15,21 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 from fluffle.base.sizes import MIB
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
+from fluffle.worker.engines.installed import NotInstalled
+from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.lean_import import lean
+from fluffle.worker.engines.registry import DEFAULT, ENGINES
 
 #: The numbers of two ``mallopt`` parameters: the free memory to keep, and the smallest block with
 #: its own mapping.
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _KEPT_BYTES = 64 * MIB
-
-#: The environment variable that names the engine. Processes need this variable if they start before
-#: they know their run.
-ENGINE = "FLUFFLE_ENGINE"
 
 _log = logging.getLogger(__name__)
 
@@ -63,15 +62,13 @@ def configure(slots: int, engine: str | None = None) -> None:
     with _LOCK:
         if _configured:
             return
-        engine = engine or os.environ.get(ENGINE) or "tensorflow"
-        if engine not in ("tensorflow", "jax"):
-            raise UserError(f"{ENGINE}={engine} must be tensorflow or jax")
+        engine = engine or os.environ.get(ENGINE) or DEFAULT.name
+        if engine not in ENGINES:
+            raise UserError(f"{ENGINE}={engine} must be {' or '.join(ENGINES)}")
         os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
         os.environ["KERAS_BACKEND"] = engine
         os.environ["KERAS_NNX_ENABLED"] = "0"  # keras.json could turn NNX variables on
-        if engine == "jax":  # each training uses one core
-            flags = "--xla_cpu_multi_thread_eigen=false"
-            os.environ["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {flags}".strip()
+        ENGINES[engine].configure()
         _keep_freed_memory()
         pin = partial(_pin_keras, engine)
         for name, set_up in (("tensorflow", partial(_set_up, slots)), ("keras", pin)):
@@ -129,25 +126,6 @@ def _pin_keras(engine: str) -> None:
     keras.config.set_image_data_format("channels_last")
 
 
-def check_installed() -> None:
-    """Check that Keras and TensorFlow are installed, without importing them. Raises: UserError."""
-    for name in ("keras", "tensorflow"):
-        if name not in sys.modules and PathFinder.find_spec(name) is None:
-            raise _NotInstalled(name)
-
-
-class _NotInstalled(UserError, ModuleNotFoundError):
-    """The error for a missing package. Users get a clear message, and code can catch an import
-    error.
-    """
-
-    def __init__(self, module: str) -> None:
-        super().__init__(
-            f"training needs {module}, which is not installed: pip install 'fluffle[cpu]', or "
-            "'fluffle[gpu]' if you have an NVIDIA GPU"
-        )
-
-
 class _OnImport(MetaPathFinder):
     """Sets up a module when any code imports it.
 
@@ -170,7 +148,7 @@ class _OnImport(MetaPathFinder):
         if spec is None:
             if sys._getframe(2).f_globals["__name__"] == "importlib.util":
                 return None  # no import: a package such as datasets asks what is installed
-            raise _NotInstalled(name)
+            raise NotInstalled(name)
         if spec.loader is not None:
             loader, execute = spec.loader, spec.loader.exec_module
 
@@ -229,19 +207,3 @@ def engine_in_use() -> str | None:
         return os.environ.get("KERAS_BACKEND")
     keras = sys.modules.get("keras")
     return None if keras is None else str(keras.config.backend())
-
-
-def check_engine(engine: str | None) -> None:
-    """Check that this process was set up for the engine that the plan needs. Raises: UserError."""
-    wanted, here = engine or "tensorflow", os.environ.get("KERAS_BACKEND", "tensorflow")
-    if wanted == here:
-        return
-    if importlib.util.find_spec(wanted) is None:
-        raise UserError(
-            f"this run trains with training.engine = {wanted!r}, which is not installed here: pip "
-            "install 'fluffle[jax]'"
-        )
-    raise UserError(
-        f"this run trains with training.engine = {wanted!r}, but this process uses {here!r}. "
-        f"Start the process with {ENGINE}={wanted}"
-    )

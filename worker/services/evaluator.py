@@ -9,7 +9,8 @@ from collections.abc import Callable
 from fluffle.base.errors import contained, describe
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
-from fluffle.worker.engines.registry import PerPlan, make_trainer
+from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.answers import failed_update, initial_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import evaluation_of, measured

@@ -12,7 +12,7 @@ from functools import partial
 from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan
 from fluffle.schemas.devices import DevicesTable
 from fluffle.worker.devices import DeviceOutcome, Devices, attack_of
-from fluffle.worker.engines.registry import PerPlan
+from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.services import turn
 from fluffle.worker.services.answers import payload_bytes, upload_bytes
 

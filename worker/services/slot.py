@@ -36,7 +36,8 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import order
 from fluffle.schemas.steps import Noise
-from fluffle.worker.engines.registry import PerPlan, make_slot_trainer
+from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
 from fluffle.worker.services import turn as steps
 from fluffle.worker.services.answers import (

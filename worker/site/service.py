@@ -44,7 +44,8 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
-from fluffle.worker.engines.registry import PerPlan, make_tried_trainer
+from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.answers import Account, failed_update, make_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.incoming import models

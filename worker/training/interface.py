@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -96,4 +96,23 @@ class LocalTrainer(Protocol):
         are validation examples, the result also has the metrics on these examples, as
         ``validation_…``.
         """
+        ...
+
+
+class LaneTrainer(LocalTrainer, Protocol):
+    """A trainer that trains several clients in one step."""
+
+    @property
+    def lanes(self) -> int:
+        """The largest number of clients in one step."""
+        ...
+
+    def shape(self, client: str, epochs: int | None) -> Hashable:
+        """Only trainings with equal shapes can share a step."""
+        ...
+
+    def train_many(
+        self, base: Tensors, jobs: Sequence[Job]
+    ) -> Sequence[TrainingResult | BaseException]:
+        """Returns a result or an error for each job."""
         ...

@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tensors import spec
-from fluffle.worker.checks.dry_run import check_model
 from fluffle.worker.checks.missing_values import check_finite
 from fluffle.worker.tasks.by_client import ByClient, Indices, of_one
 from fluffle.worker.tasks.registry import load_task
@@ -26,7 +25,7 @@ from fluffle.worker.training.building import new_model, seeded, test_indices
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.local_state import fixed_batch, read_statistics
 from fluffle.worker.training.phases import Stage, stages_of
-from fluffle.worker.training.variables import generators_of, parameters_of, payload
+from fluffle.worker.training.variables import check_model, generators_of, parameters_of, payload
 from fluffle.worker.training.weight_groups import Travel, check_travels
 
 T = TypeVar("T")
@@ -41,6 +40,9 @@ class ModelTrainer(ABC):
     """The parts of a trainer that TensorFlow and JAX share. A trainer trains and evaluates the
     model of one plan.
     """
+
+    #: Whether ``adopt`` is enough to prepare the trainer for another plan.
+    adopts_plans = True
 
     def __init__(self, plan: Plan) -> None:
         """Raises: UserError for models and plans that cannot be trained."""
@@ -79,7 +81,9 @@ class ModelTrainer(ABC):
         """
 
     def adopt(self, plan: Plan) -> None:
-        """Continue with another plan, for which the same compiled code works (see ``sharing``)."""
+        """Continue with another plan, for which the same compiled code works
+        (``engines.reuse``).
+        """
         self.plan, self.task = plan, load_task(plan)
         for made in ("_test_indices", "_by_client", "_decided_on"):
             self.__dict__.pop(made, None)

@@ -76,6 +76,15 @@ def tables_of(model: keras.Model) -> np.ndarray[Any, np.dtype[np.uint8]] | None:
     return np.frombuffer(hashlib.sha256(repr(found).encode()).digest(), np.uint8)
 
 
+def check_model(model: keras.Model) -> None:
+    """Check that the model can be trained. Raises: UserError."""
+    if not any("float" in v.dtype for v in model.trainable_weights):
+        raise UserError(
+            "the model has no trainable weights. Set trainable = True on the layers that clients "
+            "should train."
+        )
+
+
 def layers_of(model: keras.Model) -> Sequence[keras.Layer]:
     """Returns all layers, including nested layers."""
     return list(model._flatten_layers())

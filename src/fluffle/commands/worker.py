@@ -109,6 +109,7 @@ def worker(
     from fluffle.commands.reside import import_keras_ahead
     from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
     from fluffle.monitor.metrics import WorkerMetrics
+    from fluffle.schemas.training import ENGINES_WITH_LANES
     from fluffle.worker.engines.runtime import configure
     from fluffle.worker.services.journal import Journal
     from fluffle.worker.services.shutdown import Shutdown
@@ -116,7 +117,8 @@ def worker(
     from fluffle.worker.services.turnstile import Turnstile
     from fluffle.worker.services.worker import Fleet, WorkerService
 
-    engine, slots = "jax" if lanes else None, lanes or slots
+    engine = ENGINES_WITH_LANES[0] if lanes else None
+    slots = lanes or slots
     options.use_task(task, data, slots)
     name = name or default_name("worker")
     timeout = 30.0 if connect_timeout is None else connect_timeout

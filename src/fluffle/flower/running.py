@@ -23,6 +23,7 @@ from fluffle.flower.task import NAME, AppClients, Sent, by_place, statistics_of
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.tensors import dtype_name
+from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.engines.arrays import travelling
 from fluffle.worker.engines.runtime import configure
 
@@ -80,9 +81,9 @@ def run_app(
         runs.append(fl.run(experiment, out=out, code=app.folder, initial=initial, **how))
         return result_of(runs[-1], started, [*first])
 
-    on_jax = table_at(asked, "training").get("engine") == "jax"
+    engine = table_at(asked, "training").get("engine")
     # The ServerApp may use the engine before the run begins.
-    configure(how.get("slots") or 1, "jax" if on_jax else None)
+    configure(how.get("slots") or 1, engine if engine in ENGINE_NAMES else None)
     serve(app.folder, app.serverapp, chosen, clients, seed, on_start)
     return runs[-1]
 

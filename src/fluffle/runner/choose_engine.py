@@ -4,12 +4,12 @@ With ``engine = "auto"``, the first condition that is true decides::
 
     the folder has an unfinished run      the engine of that run
     this process already uses an engine   that engine
-    JAX is installed, and a test shows that it supports this run and is not slower
-                                          jax
-    otherwise                             tensorflow
+    another engine than the default is installed, and a test shows that it supports this run and
+    is not slower                         that engine
+    otherwise                             the default
 
 The ledger and every plan contain the chosen engine. Keras can use only one engine in a process,
-so JAX is tested in another process.
+so other engines are tested in another process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import json
 import logging
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -27,10 +27,12 @@ from fluffle.aggregator.ledger.view import recorded
 from fluffle.plugins import user_code
 from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.worker.checks.dry_run import check
+from fluffle.worker.engines.interface import Engine
+from fluffle.worker.engines.registry import DEFAULT, ENGINES, engine_of
+from fluffle.worker.engines.runtime import engine_in_use
 
 _log = logging.getLogger(__name__)
-
-Engine = Literal["tensorflow", "jax"]
 
 
 def resolved(experiment: Experiment, folder: Path, code: Path) -> Experiment:
@@ -40,26 +42,23 @@ def resolved(experiment: Experiment, folder: Path, code: Path) -> Experiment:
     """
     if experiment.training.engine != "auto":
         return experiment
-    from fluffle.worker.engines.runtime import engine_in_use
-
-    engine: Engine
     if (training := _training_of(folder)) is not None:
-        engine = training.get("engine") or "tensorflow"
+        engine = ENGINES.get(training.get("engine", ""), DEFAULT)
         why = f"the run in {folder} uses this engine"
     elif used := engine_in_use():
-        engine = "jax" if used == "jax" else "tensorflow"
+        engine = ENGINES.get(used, DEFAULT)
         why = "this process already uses this engine"
     else:
-        engine, why = _tried(experiment, code)
-    _log.info("training.engine = 'auto': %s (%s)", engine, why)
-    return with_engine(experiment, engine)
+        engine, why = _by_trial(experiment, code)
+    _log.info("training.engine = 'auto': %s (%s)", engine.name, why)
+    return with_engine(experiment, engine.name)
 
 
-def with_engine(experiment: Experiment, engine: Engine) -> Experiment:
+def with_engine(experiment: Experiment, engine: str) -> Experiment:
     """Returns the experiment with this engine. Raises: UserError if the engine cannot run it."""
     document = experiment.model_dump(mode="json")
-    document["training"]["engine"] = None if engine == "tensorflow" else engine
-    if engine == "tensorflow":
+    document["training"]["engine"] = None if engine == DEFAULT.name else engine
+    if not ENGINES[engine].trains_together:
         document["training"]["lanes"] = None
     try:
         return Experiment.stored(json.dumps(document))
@@ -82,40 +81,45 @@ def keeping_state(experiment: Experiment, folder: Path) -> Experiment:
 def _training_of(folder: Path) -> dict[str, Any] | None:
     """Returns the table ``[training]`` of the run in this folder; None if there is no run."""
     with suppress(KeyError, ValueError):  # opening the run reports the problem
-        found: dict[str, Any] = json.loads(recorded(folder)["experiment"])["training"]
-        return found
+        training: dict[str, Any] = json.loads(recorded(folder)["experiment"])["training"]
+        return training
     return None
 
 
-def _tried(experiment: Experiment, code: Path) -> tuple[Engine, str]:
-    if importlib.util.find_spec("jax") is None:
-        return "tensorflow", "JAX is not installed"
+def _by_trial(experiment: Experiment, code: Path) -> tuple[Engine, str]:
+    """Returns the first engine that should replace the default one, and the reason."""
+    objections = []
+    for engine in ENGINES.values():
+        if engine is DEFAULT:
+            continue
+        objection = _objection(engine, experiment, code)
+        if objection is None:
+            return engine, f"{engine.title} is installed and supports this run"
+        objections.append(objection)
+    return DEFAULT, "; ".join(objections)
+
+
+def _objection(engine: Engine, experiment: Experiment, code: Path) -> str | None:
+    """Returns why this engine should not run the experiment, or None."""
+    if importlib.util.find_spec(engine.name) is None:
+        return f"{engine.title} is not installed"
     named = (experiment.task.name, experiment.training.algorithm or "", experiment.partition.kind)
     if any(name.startswith(f"{user_code.HERE}:") for name in named):
-        return "tensorflow", (
-            "JAX is tested in another process, and the other process cannot load a class that is "
-            "defined in this process"
+        return (
+            f"{engine.title} is tested in another process, and the other process cannot load a "
+            "class that is defined in this process"
         )
     try:
-        apart(_check_jax, with_engine(experiment, "jax"), code)
+        apart(_check_engine, with_engine(experiment, engine.name), code)
     except UserError as error:
-        return "tensorflow", str(error)
+        return str(error)
     except ChildProcessError as error:
-        return "tensorflow", f"testing JAX failed: {error}"
-    return "jax", "JAX is installed and supports this run"
+        return f"testing {engine.title} failed: {error}"
+    return None
 
 
-def _check_jax(experiment: Experiment) -> Answer:
-    """Raises: UserError with the reason why JAX should not run this experiment."""
-    from fluffle.worker.checks.dry_run import check
-    from fluffle.worker.engines.jax.support import check_algorithm, is_slower
-    from fluffle.worker.tasks.registry import load_task
-    from fluffle.worker.training.algorithms.registry import algorithm_of
-    from fluffle.worker.training.building import new_model
-
+def _check_engine(experiment: Experiment) -> Answer:
+    """Raises: UserError with the reason why the experiment's engine should not run it."""
     check(experiment)
-    plan = Plan.of(experiment, "delta")
-    check_algorithm(plan, algorithm_of(plan))
-    if is_slower(new_model(load_task(plan))):
-        raise UserError("TensorFlow is faster for this model's depthwise convolutions")
+    engine_of(experiment.training).check_for_auto(Plan.of(experiment, "delta"))
     return {}, {}

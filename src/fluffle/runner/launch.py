@@ -47,6 +47,7 @@ def launch(
     from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
     from fluffle.runner.services import run_here
     from fluffle.worker.checks.dry_run import check
+    from fluffle.worker.engines.registry import engine_of
     from fluffle.worker.engines.runtime import configure, release_memory
     from fluffle.worker.tasks.registry import given_data, prepare, use
     from fluffle.worker.training.algorithms.registry import check as check_algorithm
@@ -59,7 +60,7 @@ def launch(
     experiment = resolved(experiment, folder, code)
     placement = placement.with_slots(experiment, run.clock)
     configure(placement.slots, experiment.training.engine)  # before code that may import the engine
-    if shared is not None and experiment.training.engine == "jax":
+    if shared is not None and engine_of(experiment.training).trains_together:
         release_memory()  # otherwise a sweep grows with each run
     transforms.check(experiment.update or (), code)
     prepare(experiment.task.name, display.fetching, code)

@@ -33,7 +33,7 @@ from fluffle.schemas.codec import encoded_size
 from fluffle.simulation.events import EventLog, Events
 from fluffle.simulation.trainings import WORKER, PendingTraining, Trainings, TurnStart
 from fluffle.worker.devices import DeviceOutcome
-from fluffle.worker.engines.registry import PerPlan
+from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.services.answers import (
     failed_update,
     initial_update,

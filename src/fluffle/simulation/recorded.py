@@ -46,6 +46,7 @@ from fluffle.schemas import (
     decode,
 )
 from fluffle.schemas.tensors import tensors_sha256
+from fluffle.worker.engines.registry import engine_of
 
 if TYPE_CHECKING:
     from fluffle.worker.services.turn import Train
@@ -161,8 +162,9 @@ def why_not(experiment: Experiment) -> str | None:
         return "the run stores no updates (aggregation.keep_updates)"
     if Plan.of(experiment, "delta").keeps_state:
         return "clients keep state between turns"
-    if experiment.training.engine == "jax":
-        return "JAX trains several clients in one step"
+    engine = engine_of(experiment.training)
+    if engine.trains_together:
+        return f"{engine.title} trains several clients in one step"
     return None
 
 

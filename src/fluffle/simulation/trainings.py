@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -20,7 +20,8 @@ from fluffle.simulation.bundles import Bundles
 from fluffle.simulation.pool import Pool
 from fluffle.simulation.recorded import RecordedUpdates
 from fluffle.worker.devices import DeviceOutcome
-from fluffle.worker.engines.registry import PerPlan, make_trainer
+from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.registry import engine_of, make_trainer
 from fluffle.worker.services.answers import (
     Account,
     load_state,
@@ -30,10 +31,10 @@ from fluffle.worker.services.answers import (
 )
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.turn import Train
-from fluffle.worker.training.interface import LocalTrainer, TrainingResult
+from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
 
 if TYPE_CHECKING:
-    from fluffle.worker.engines.jax.trainer import JaxTrainer
+    pass
 
 WORKER = "virtual"
 #: Below this number of bytes, the arithmetic with a model takes less time than waiting for the
@@ -129,7 +130,7 @@ class Trainings:
         in_round = step.assignment.exact_version
         length = examples * (step.epochs or 1) if in_round else 0
         training = Training(step, trained_at, seconds, begun)
-        if step.model.plan.training.engine == "jax":
+        if engine_of(step.model.plan.training).trains_together:
             return self._bundled(training, length)
 
         def work(trainers: PerPlan[LocalTrainer]) -> UpdateAndState:
@@ -149,7 +150,7 @@ class Trainings:
 
     def _bundled(self, training: Training, length: float) -> PendingTraining:
         step = training.step
-        trainer: JaxTrainer = self._shapes.of(step.model.plan)  # type: ignore[assignment]
+        trainer = cast("LaneTrainer", self._shapes.of(step.model.plan))
         bundles = self._bundles = self._bundles or Bundles(self.pool, self._train, trainer.lanes)
         key = (step.model.version, trainer.shape(step.assignment.client, step.epochs))
         member = bundles.submit(training.trained_at, key, training, length)

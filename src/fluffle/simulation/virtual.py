@@ -29,7 +29,8 @@ from fluffle.simulation.port import DirectPort
 from fluffle.simulation.recorded import EVENTS, RecordedUpdates
 from fluffle.simulation.trainings import WORKER, Trainings
 from fluffle.worker.devices.availability import next_start
-from fluffle.worker.engines.registry import PerPlan, make_trainer
+from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import evaluation_of, measured
 from fluffle.worker.services.evaluator import Cadence

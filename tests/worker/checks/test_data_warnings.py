@@ -17,7 +17,7 @@ from keras import layers
 from fluffle import Examples, Task, UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.worker.checks.data_warnings import doubt
-from fluffle.worker.checks.dry_run import try_out
+from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.origins import tell_of
 from fluffle.worker.tasks.task import examples_of

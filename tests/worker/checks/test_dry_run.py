@@ -20,7 +20,7 @@ from fluffle import Examples, StreamedTask, Task
 from fluffle.plugins.user_code import give, load_module
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
-from fluffle.worker.checks.dry_run import try_once, try_out
+from fluffle.worker.engines.tensorflow.dry_run import try_once, try_out
 from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.losses import compile_model
@@ -299,7 +299,7 @@ def test_a_pair_of_arrays_will_do() -> None:
 
 def test_inputs_without_numbers_are_named_and_not_the_learning_rate() -> None:
     holed = trainer(changed(dataset=lambda self: HOLED))
-    with pytest.raises(UserError, match=r"test_trial.py: dataset\(\): example 7 .* has NaN in x"):
+    with pytest.raises(UserError, match=r"test_dry_run.py: dataset\(\): example 7 .* has NaN in x"):
         holed.train(holed.initial(), Job("0", 1))
     holed.train(holed.initial(), Job("1", 1))  # who has it not
     holed = trainer(changed(test=lambda self: HOLED))

@@ -12,7 +12,7 @@ import keras
 from keras import layers
 
 from fluffle import Examples, UserError
-from fluffle.worker.checks.dry_run import try_out
+from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.weighting import along
 from tests.worker.checks.test_dry_run import changed, made
 

@@ -21,7 +21,7 @@ import keras  # noqa: E402
 import tensorflow as tf  # noqa: E402
 from keras import layers  # noqa: E402
 
-from fluffle.worker.checks.dry_run import try_out  # noqa: E402
+from fluffle.worker.engines.tensorflow.dry_run import try_out  # noqa: E402
 from fluffle.worker.training.interface import Job  # noqa: E402
 from fluffle.worker.training.seeds import Streams, seeds_of  # noqa: E402
 

@@ -18,7 +18,7 @@ import fluffle as fl
 from fluffle.plugins.user_code import file_of, give
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
-from fluffle.worker.checks.dry_run import try_out
+from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.clone import batch_of, twin_of
 from fluffle.worker.training.interface import Job

@@ -22,7 +22,7 @@ import keras  # noqa: E402
 import tensorflow as tf  # noqa: E402
 from keras import layers  # noqa: E402
 
-from fluffle.worker.checks.dry_run import try_out  # noqa: E402
+from fluffle.worker.engines.tensorflow.dry_run import try_out  # noqa: E402
 from fluffle.worker.engines.tensorflow.trainer import Trainer  # noqa: E402
 
 pytestmark = pytest.mark.tensorflow

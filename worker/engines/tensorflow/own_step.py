@@ -38,6 +38,8 @@ NO_STREAM = "a model with its own train_step() or test_step() cannot train on a 
 class OwnStepTrainer(Trainer):
     """Trains and evaluates a model by calling the model's own ``train_step`` or ``test_step``."""
 
+    adopts_plans = False
+
     def __init__(self, plan: Plan) -> None:
         """Raises: UserError if the plan has settings that a model's own ``train_step`` would
         ignore.

@@ -26,6 +26,8 @@ from fluffle.worker.training.seeds import Purpose, seeds_of
 class StreamingTrainer(Trainer):
     """Trains clients of a ``StreamedTask``. Test examples are in memory, as for other tasks."""
 
+    adopts_plans = False
+
     def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
         """Train a client. The result contains the number of examples in one epoch of the stream.
 

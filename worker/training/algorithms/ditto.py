@@ -16,6 +16,7 @@ import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import model_groups
+from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
 from fluffle.worker.training.algorithms.fedprox import pulled
@@ -27,7 +28,7 @@ _OWN = "ditto/"
 class Ditto(Algorithm):
     """Trains the update like FedAvg, and then also the client's personal model."""
 
-    engines = ("tensorflow", "jax")
+    engines = ENGINE_NAMES
 
     def __init__(self, pull: float) -> None:
         """pull: the paper's lambda. With a larger lambda, the personal model stays closer to the

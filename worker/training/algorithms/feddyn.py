@@ -17,6 +17,7 @@ import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import Array, named
+from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
 from fluffle.worker.training.algorithms.fedprox import pulled
@@ -27,7 +28,7 @@ class FedDyn(Algorithm):
     training.
     """
 
-    engines = ("tensorflow", "jax")
+    engines = ENGINE_NAMES
 
     def before(self, turn: Turn) -> Given:
         """Returns g_k, which the client has kept, and alpha, which came with the model."""

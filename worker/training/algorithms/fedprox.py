@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.algorithms.base import Algorithm, Context, dense
 
@@ -17,7 +18,7 @@ from fluffle.worker.training.algorithms.base import Algorithm, Context, dense
 class FedProx(Algorithm):
     """Trains with an additional term that keeps the local model close to the global model."""
 
-    engines = ("tensorflow", "jax")
+    engines = ENGINE_NAMES
 
     def __init__(self, mu: float) -> None:
         self._mu = mu

@@ -15,13 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.training.algorithms.base import Algorithm, Phase
 
 
 class FedRep(Algorithm):
     """Trains first the client's own layers (the head), then the shared layers (the body)."""
 
-    engines = ("tensorflow", "jax")
+    engines = ENGINE_NAMES
 
     def __init__(self, head_epochs: int | None) -> None:
         """head_epochs: the epochs for the client's own layers. By default (None), all epochs except

@@ -12,12 +12,14 @@ so l_con is a constant, log 2.
 
 from __future__ import annotations
 
+import sys
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from fluffle.schemas import Tensors, UserError, group
 from fluffle.schemas.tensors import named
+from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.training.algorithms.base import After, Algorithm, Batch, Context, Given, Turn
 
@@ -30,7 +32,7 @@ class Moon(Algorithm):
     outputs in the global model, and differ from the outputs in the client's previous model.
     """
 
-    engines = ("tensorflow", "jax")
+    engines = ENGINE_NAMES
 
     def __init__(self, mu: float, temperature: float) -> None:
         self._mu = mu
@@ -94,12 +96,9 @@ class Moon(Algorithm):
 
 def _outside_the_graph() -> AbstractContextManager[None]:
     """Build the model outside the graph that is being traced."""
-    import keras
-
-    if keras.config.backend() != "tensorflow":
+    tf = sys.modules.get("tensorflow")
+    if tf is None:
         return nullcontext()
-    import tensorflow as tf
-
     return tf.init_scope()  # type: ignore[no-any-return]
 
 

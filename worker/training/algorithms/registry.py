@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from fluffle.plugins.registry import ALGORITHM, blamed, guarded, source_of
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.algorithms import ALGORITHMS, Asks
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.training import ENGINE_NAMES, TrainingTable
 from fluffle.worker.training.algorithms.base import Algorithm
 from fluffle.worker.training.algorithms.ditto import Ditto
 from fluffle.worker.training.algorithms.feddyn import FedDyn
@@ -27,7 +27,7 @@ T = TypeVar("T")
 class FedAvg(Algorithm):
     """Trains as usual, with the gradients of the task's loss, and without any additional term."""
 
-    engines = ("tensorflow", "jax")
+    engines = ENGINE_NAMES
 
 
 #: Algorithms that a strategy requests, by name.

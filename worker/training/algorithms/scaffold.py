@@ -20,6 +20,7 @@ import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import Array, named
+from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn, dense
 
@@ -29,7 +30,7 @@ class Scaffold(Algorithm):
     between clients' data.
     """
 
-    engines = ("tensorflow", "jax")
+    engines = ENGINE_NAMES
 
     def before(self, turn: Turn) -> Given:
         """Returns the correction c - c_i. Raises: ValueError if the strategy did not send

@@ -1,0 +1,60 @@
+"""Tries a task on JAX: checks its examples, and traces its training."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+import jax
+
+from fluffle.schemas import Experiment
+from fluffle.worker.aliases import Tensor
+from fluffle.worker.checks.data_warnings import doubt
+from fluffle.worker.checks.labels import (
+    check_arrays,
+    check_labels,
+    check_last_layer,
+    check_outputs,
+    check_tokens,
+)
+from fluffle.worker.checks.metrics import check_metrics
+from fluffle.worker.checks.missing_values import check_numbers
+from fluffle.worker.checks.model_warnings import advise, log
+from fluffle.worker.engines.jax.trainer import JaxTrainer
+from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.registry import trying
+from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.training.building import new_model
+from fluffle.worker.training.variables import has_own
+
+if TYPE_CHECKING:
+    pass
+
+
+def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
+    """Try a task on the JAX engine. Raises: UserError; errors of the task."""
+    model = new_model(task)
+    advise(task, model, experiment)
+    check_last_layer(model)
+    for part in ("dataset", "test"):
+        examples = examples_of(task, part)
+        check_arrays(part, examples)
+        check_outputs(task, part, examples, model)
+        check_labels(task, part, examples, model)
+        check_tokens(task, part, examples, model)
+        if not (has_own(model, "train_step") or has_own(model, "test_step")):
+            compile_model(task, model, "sgd")
+            trying(task, partial(check_numbers, task, model, part, _loss_and_gradients))
+    if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
+        trying(task, partial(doubt, task, model))
+    if experiment.task.clients:
+        check_metrics(trainer.trace(), experiment)
+
+
+def _loss_and_gradients(
+    loss_of: Callable[[list[Tensor]], Tensor], weights: list[Tensor]
+) -> list[Tensor]:
+    loss, gradients = jax.value_and_grad(loss_of)(weights)
+    return [loss, *gradients]

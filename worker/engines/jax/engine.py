@@ -1,0 +1,76 @@
+"""The JAX engine as the registry knows it: keeps the trainer that all threads share."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.worker.engines.interface import IMPORTING, Engine
+from fluffle.worker.engines.jax.gathered import BundlingTrainer
+from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.task import Task
+from fluffle.worker.training.interface import LocalTrainer
+
+if TYPE_CHECKING:
+    from fluffle.worker.engines.jax.trainer import JaxTrainer
+
+
+class JaxEngine(Engine):
+    """One step trains several clients together."""
+
+    name = "jax"
+    title = "JAX"
+    extra = "jax"
+    # A trainer has its own copy of the examples, and a program for each size of client.
+    idle_trainers = 3
+
+    def __init__(self) -> None:
+        #: If a notebook cell was changed after a run, the next run can have an equal plan, but
+        #: another task. Therefore, a trainer is used again only for the same task object.
+        self._trainer = PerPlan(_new_trainer)
+        self._for_slots = PerPlan(self._new_bundling_trainer)
+
+    def configure(self) -> None:
+        one_core = "--xla_cpu_multi_thread_eigen=false"
+        os.environ["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {one_core}".strip()
+
+    def check(self, task: Task, experiment: Experiment) -> None:
+        def try_task() -> None:
+            from fluffle.worker.engines.jax import dry_run
+
+            dry_run.check(task, experiment, self.make_trainer(plan))
+
+        self.check_process()
+        plan = Plan.of(experiment, "delta", code=task.code_dir)
+        trying(task, try_task)
+
+    def check_for_auto(self, plan: Plan) -> None:
+        from fluffle.worker.engines.jax.support import check_algorithm, is_slower
+        from fluffle.worker.training.algorithms.registry import algorithm_of
+        from fluffle.worker.training.building import new_model
+
+        check_algorithm(plan, algorithm_of(plan))
+        if is_slower(new_model(load_task(plan))):
+            raise UserError("TensorFlow is faster for this model's depthwise convolutions")
+
+    def make_trainer(self, plan: Plan) -> JaxTrainer:
+        with IMPORTING:
+            return self._trainer.of(plan, load_task(plan))
+
+    def make_slot_trainer(self, plan: Plan) -> LocalTrainer:
+        """If the plan has lanes, clients of several slots are trained together."""
+        if (plan.training.lanes or 1) == 1:
+            return self.make_trainer(plan)
+        with IMPORTING:
+            return self._for_slots.of(plan, load_task(plan))
+
+    def _new_bundling_trainer(self, plan: Plan) -> BundlingTrainer:
+        return BundlingTrainer(self._trainer.of(plan, load_task(plan)))
+
+
+def _new_trainer(plan: Plan) -> JaxTrainer:
+    from fluffle.worker.engines.jax.trainer import JaxTrainer
+
+    return JaxTrainer(plan)

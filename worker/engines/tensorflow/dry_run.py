@@ -1,0 +1,258 @@
+"""Tries a task on TensorFlow, with one batch of two examples, the loss and the metrics."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
+
+from fluffle.base.errors import printable
+from fluffle.plugins import user_code
+from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.worker.aliases import Tensor
+from fluffle.worker.checks.data_warnings import doubt
+from fluffle.worker.checks.labels import (
+    check_arrays,
+    check_labels,
+    check_last_layer,
+    check_outputs,
+    check_tokens,
+)
+from fluffle.worker.checks.metrics import check_metrics
+from fluffle.worker.checks.missing_values import check_numbers
+from fluffle.worker.checks.model_warnings import advise, log
+from fluffle.worker.engines.installed import check_installed
+from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.clone import batch_of
+from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.registry import TASKS, trying
+from fluffle.worker.tasks.structure import count_of, mapped, named_leaves
+from fluffle.worker.tasks.task import Examples, StreamedTask, Task, examples_of
+from fluffle.worker.tasks.weighting import along, weights_of
+
+if TYPE_CHECKING:
+    import keras
+
+
+_BATCH = 2
+#: Optimizers for which each parameter has its own key in [training].
+_FUSED = ("sgd", "adam")
+
+#: The tasks that this process has tried.
+_tried: WeakSet[Task] = WeakSet()
+
+
+def check(task: Task, experiment: Experiment) -> None:
+    """Check that TensorFlow can train the task as the experiment says. Raises: UserError."""
+    training = experiment.training
+    if experiment.task.clients:
+        check_installed()
+    if training.optimizer_parameters is not None or training.optimizer.lower() not in _FUSED:
+        from fluffle.worker.training.keras_optimizers import of_keras
+
+        of_keras(training)
+    if experiment.weights is not None or training.algorithm is not None:
+        trying(task, lambda: _check_groups(task, experiment))
+    if user_code.is_custom(experiment.task.name):
+        trying(task, lambda: try_out(task, experiment=experiment))
+        _tried.add(task)
+
+
+def try_once(task: Task) -> None:
+    """Try a task from a file before a worker trains it. Each process tries a task only once.
+
+    Does nothing if ``check`` has tried the task, if the task comes with Fluffle, or if its
+    examples are not in memory. Raises: UserError; errors of the task.
+    """
+    if type(task) in TASKS.values() or isinstance(task, ArrayTask | StreamedTask) or task in _tried:
+        return
+    from fluffle.worker.training.building import seeded
+
+    with seeded(task.seed):  # only one thread at a time may build a model
+        if task not in _tried:
+            try_out(task, ("dataset",))
+            _tried.add(task)
+
+
+def try_out(
+    task: Task, parts: Sequence[str] = ("dataset", "test"), experiment: Experiment | None = None
+) -> None:
+    """Try the task's methods on a few examples. Raises: UserError if a method does not work.
+
+    parts: which parts of the examples this process has. experiment: if it is known, the model
+    and the metrics must fit it.
+    """
+    import tensorflow as tf
+
+    from fluffle.worker.engines.tensorflow.batches import tensor
+    from fluffle.worker.engines.tensorflow.gradients import gradients_of
+    from fluffle.worker.engines.tensorflow.own_step import NO_STREAM
+    from fluffle.worker.training.building import new_model
+    from fluffle.worker.training.variables import check_model, has_own, parameters_of, values_of
+    from fluffle.worker.training.weight_groups import Travel, check_travels
+
+    model = new_model(task)
+    if experiment is not None:
+        travel = None if experiment.weights is None else Travel(experiment.weights, model)
+        check_travels(model, travel, 2 if experiment.aggregation.strategy == "scaffold" else 1)
+        advise(task, model, experiment)
+    own_step, own_test = has_own(model, "train_step"), has_own(model, "test_step")
+    if isinstance(task, StreamedTask) and (own_step or own_test):
+        raise UserError(NO_STREAM)
+    if not own_step or not model.compiled:
+        compile_model(task, model, "sgd")
+    check_model(model)
+    check_last_layer(model)
+    values_of(model)  # raises an error if a weight cannot be sent
+    parameters = [v.value for v in parameters_of(model)]
+    for part in parts:
+        examples = examples_of(task, part)
+        check_arrays(part, examples)
+        first = itemgetter(slice(batch_of(model) or _BATCH))
+        x, y = (mapped(partial(tensor, part=part), mapped(first, one)) for one in examples)
+        check_outputs(task, part, examples, model)
+        check_tokens(task, part, examples, model)
+        if own_step and part == "dataset":
+            _step_itself(model, "train_step", (task.preprocess(x), y))
+            continue
+        if own_test and part == "test":
+            metrics = _step_itself(model, "test_step", (task.preprocess(x), y))
+            check_metrics(metrics, experiment)
+            return
+        with _measured(own_step and model.loss is None), tf.GradientTape() as tape:
+            predicted = _predicted(task, model, part, x)
+            check_labels(task, part, examples, model)
+            try:
+                loss = model.compute_loss(x, y, predicted, training=part == "dataset")
+                model.compute_metrics(x, y, predicted)
+            except Exception as error:
+                cause = error.__cause__ or error  # Keras may wrap the error in a longer error
+                raise UserError(
+                    f"{part}(): the loss or a metric fails. For one example, the model returns "
+                    f"{_shown(predicted)} and y has {_shown(y)}: {printable(str(cause), 300)}"
+                ) from error
+        if part == "dataset":
+            gradients_of(tape, loss, parameters)
+            _check_weights(task, model, examples, (x, y, predicted))
+        check_numbers(task, model, part, _loss_and_gradients)
+    check_metrics(model.get_metrics_result(), experiment)
+    _check_state(model, task.preprocess(x))
+    has_test = "test" in parts
+    # A sweep warns only once. Workers do not repeat what was said before the run.
+    if log.isEnabledFor(logging.WARNING) and (has_test or not task.clients):
+        doubt(task, model, has_test)
+
+
+@contextmanager
+def _measured(is_doubtful: bool) -> Iterator[None]:
+    """Inside this context, a model is evaluated.
+
+    is_doubtful: whether the evaluation may fail because the model has its own ``train_step``. If it
+    fails, the UserError then says what an evaluation needs.
+    """
+    try:
+        yield
+    except UserError as error:
+        if not is_doubtful:
+            raise
+        raise UserError(
+            "the model has its own train_step(), but cannot be evaluated. Write a test_step(), "
+            "or compile the model with a loss."
+        ) from error
+
+
+def _check_groups(task: Task, experiment: Experiment) -> None:
+    """Raises: UserError if ``[weights]`` does not fit the model, or if the algorithm has a phase
+    for weights that do not exist.
+    """
+    from fluffle.worker.training.algorithms.registry import algorithm_of
+    from fluffle.worker.training.building import new_model
+    from fluffle.worker.training.phases import stages_of
+    from fluffle.worker.training.variables import parameters_of
+    from fluffle.worker.training.weight_groups import Travel
+
+    plan = Plan.of(experiment, "delta", code=task.code_dir)
+    epochs = plan.training.epochs
+    phases = algorithm_of(plan).phases(epochs)
+    if phases or plan.weights is not None:
+        model = new_model(task)
+        groups = None if plan.weights is None else Travel(plan.weights, model).groups
+        stages_of(phases, epochs, groups, len(parameters_of(model)))
+
+
+def _step_itself(model: keras.Model, method: str, data: tuple[Any, Any]) -> dict[str, Any]:
+    """Returns the result of the model's own step for a batch. Raises: UserError."""
+    metrics = getattr(model, method)(data)
+    if not isinstance(metrics, dict) or not metrics:
+        raise UserError(f"{method}() must return a dict of losses and metrics")
+    return metrics
+
+
+def _check_weights(
+    task: Task, model: keras.Model, examples: Examples, batch: tuple[Any, Any, Any]
+) -> None:
+    """Check that the loss accepts a weight for each example. Raises: UserError."""
+    weights = weights_of(task, examples)
+    if weights is None:
+        return
+    x, y, predicted = batch
+    try:
+        of_batch = along(weights[: count_of(predicted)], predicted)
+        model.compute_loss(x, y, predicted, of_batch, training=True)
+    except Exception as error:
+        raise UserError(
+            "dataset(): the examples have weights, but the loss cannot use them for outputs of the "
+            f"form {_shown(predicted)}. Remove sample_weights() and class_weight, or write a loss "
+            "that applies these weights itself."
+        ) from error
+
+
+def _predicted(task: Task, model: keras.Model, part: str, x: Any) -> Any:
+    taken = task.preprocess(x)
+    try:
+        return model(taken, training=part == "dataset")
+    except Exception as error:
+        raise UserError(
+            f"{part}(): the model does not accept {_shown(taken)} as an example: "
+            f"{printable(str(error), 300)}"
+        ) from error
+
+
+def _check_state(model: keras.Model, x: Any) -> None:
+    """Check that clients send the state of every layer. Raises: UserError."""
+    import tensorflow as tf
+
+    from fluffle.worker.training.local_state import recurrent_states
+
+    known = {id(v.value) for v in (*model.variables, *recurrent_states(model))}
+    traced = tf.function(lambda: model(x, training=True), autograph=False)
+    for variable in traced.get_concrete_function().graph.variables:
+        if id(variable) not in known:
+            raise UserError(
+                f"a layer keeps {variable.name} in a variable that is not a weight, so clients "
+                "would not send it. Create this variable with add_weight(…, trainable=False)."
+            )
+
+
+def _shown(part: Any) -> str:
+    """Returns dtype and shape of one example."""
+    shown = []
+    for name, tensor in named_leaves(part, ""):
+        shown.append(f"{name} {tensor.dtype.name}{list(tensor.shape[1:])}".lstrip())
+    return ", ".join(shown)
+
+
+def _loss_and_gradients(
+    loss_of: Callable[[list[Tensor]], Tensor], weights: list[Tensor]
+) -> list[Tensor]:
+    import tensorflow as tf
+
+    with tf.GradientTape() as tape:
+        tape.watch(weights)
+        loss = loss_of(weights)
+    gradients = [gradient for gradient in tape.gradient(loss, weights) if gradient is not None]
+    return [loss, *map(tf.convert_to_tensor, gradients)]

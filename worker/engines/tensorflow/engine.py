@@ -1,0 +1,52 @@
+"""The TensorFlow engine as the registry knows it: chooses the trainer for a plan."""
+
+from __future__ import annotations
+
+from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.worker.engines.arrays import ArrayTrainer
+from fluffle.worker.engines.interface import IMPORTING, Engine
+from fluffle.worker.engines.tensorflow import dry_run
+from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.tasks.task import StreamedTask, Task
+from fluffle.worker.training.interface import LocalTrainer
+
+
+class TensorFlowEngine(Engine):
+    """Each thread trains one client at a time. An ``ArrayTask`` does not import TensorFlow."""
+
+    name = "tensorflow"
+    title = "TensorFlow"
+    extra = "cpu"
+    idle_trainers = 8
+    trains_array_tasks = True
+
+    def check(self, task: Task, experiment: Experiment) -> None:
+        dry_run.check(task, experiment)
+
+    def make_trainer(self, plan: Plan) -> LocalTrainer:
+        task = load_task(plan)
+        if plan.training.steps and isinstance(task, ArrayTask | StreamedTask):
+            raise UserError(
+                "training.steps needs a Keras model with examples in memory. Set training.epochs "
+                "instead."
+            )
+        if isinstance(task, ArrayTask):
+            return ArrayTrainer(plan)
+        with IMPORTING:
+            from fluffle.worker.engines.tensorflow.own_step import OwnStepTrainer
+            from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
+            from fluffle.worker.engines.tensorflow.trainer import Trainer
+        streams = isinstance(task, StreamedTask)
+        if streams and (plan.asks or plan.training.algorithm not in (None, "fedprox")):
+            what = plan.training.algorithm or "scaffold and fednova"
+            raise UserError(
+                f"{what} cannot train a StreamedTask, because its examples are not in memory"
+            )
+        trainer = StreamingTrainer(plan) if streams else Trainer(plan)
+        return OwnStepTrainer(plan) if trainer.has_own_steps else trainer
+
+    def make_tried_trainer(self, plan: Plan) -> LocalTrainer:
+        trainer = self.make_trainer(plan)
+        dry_run.try_once(load_task(plan))
+        return trainer
