@@ -396,6 +396,14 @@ def resident_update_id(run_id: str, client: str, base_version: int, attempt: int
     return f"{run_id}:{client}:v{base_version}.{attempt}"
 
 
+def client_of(run_id: str, update_id: str) -> str | None:
+    """Returns the client that an update's id names. None if the id does not belong to this run."""
+    if not update_id.startswith(f"{run_id}:"):
+        return None
+    first, _, second = update_id.removeprefix(f"{run_id}:").partition(":")
+    return second if first.isdecimal() else first
+
+
 #: The types of messages in the updates queue.
 FromWorker = ClientUpdate | ClientFailed | Evaluation
 

@@ -14,13 +14,18 @@ The phases of a run, and the events that change the phase::
                                               and publish again) or FINISHING (on_deadline = abort)
     closed buffer ──the helper's sum──> RUNNING, next version;  ──a refusal──> FINISHING (failed)
     RUNNING ──all turns of a sampled cohort have ended──> RUNNING, next version
-    RUNNING ──limit reached (versions, accuracy, patience, minutes), or only failures──> FINISHING
+    RUNNING ──only clients that have failed are missing──> RUNNING, next version (with min_updates)
+                                                           or RUNNING (these clients try again)
+                                                           or FINISHING (they have failed too often)
+    RUNNING ──limit reached (versions, accuracy, patience, minutes)──> FINISHING
     FINISHING ──every FINAL_AGAIN_S──> FINISHING (publish the last version again)
     FINISHING ──last version evaluated on test examples, or FINAL_WAIT_S over──> DONE
 
 Turns::
 
-    issued ──update added or rejected, or training failed──> closed, and another turn is issued
+    issued ──update added, or rejected for its time──> closed, and another turn is issued
+    issued ──training failed, or update rejected for its contents──> closed; the client is left out
+             until the next version, and another client gets a turn
     issued ──overdue──> dropout, and another turn is issued. A late update may still count
                         (in cohort mode only while its version is current)
     waiting for a client ──a client becomes available or free, or a version is made──> issued
@@ -88,8 +93,14 @@ from fluffle.aggregator.coordinator.effects import (
     Unmask,
     UpdateRecord,
 )
-from fluffle.aggregator.coordinator.failures import MAX_FAILURES, FailuresInARow
-from fluffle.aggregator.coordinator.reasons import ADVICE, OF_THE_MODEL, OF_THE_TRAINING, REASONS
+from fluffle.aggregator.coordinator.failures import MIN_TRIES, Failures
+from fluffle.aggregator.coordinator.reasons import (
+    ADVICE,
+    OF_THE_MODEL,
+    OF_THE_TRAINING,
+    OF_THEIR_TIME,
+    REASONS,
+)
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.stopping import Stopping
 from fluffle.aggregator.coordinator.timers import Timers
@@ -166,6 +177,8 @@ class Coordinator:
             self._selector,
             checkpoint.sampling_key,
         )
+        for site in set(checkpoint.failed_sites) & set(experiment.residents):
+            self.turns.leave_site_out(site, until_it_answers=True)
         self._strategy = strategy
         self.admission = UpdateAdmission(experiment, run, strategy.sends, checkpoint, code)
         self._listens = listener_of(strategy) is not None
@@ -173,10 +186,9 @@ class Coordinator:
         self.stopping = Stopping(experiment.experiment, checkpoint.evaluations)
         self._hold_updates = 32  # until the caller sets another limit
         self._timers = Timers(experiment, checkpoint.elapsed_s)
-        self._failures = FailuresInARow(experiment.concurrency)
-        # Allow more rejections in a row than failures in a row, because a few rejections may all
-        # come from attackers.
-        self._rejections = FailuresInARow(MAX_FAILURES)
+        self._failures = Failures(experiment.concurrency)
+        #: Why the buffer that waits for its masks was closed. A restart forgets the reason.
+        self._closed_by = "deadline"
         self._attempt = checkpoint.attempt
         self._extensions = 0
         self._resident_failed = False
@@ -238,7 +250,7 @@ class Coordinator:
         else:
             full = self.buffer.size >= self.experiment.quorum
             self.buffer.unmask(np.asarray(masks.tensors["masks/words"], np.uint32))
-            effects += self._step("quorum" if full else "deadline", now)
+            effects += self._step("quorum" if full else self._closed_by, now)
             effects += self._issue(now)
         return [*effects, self._call()]
 
@@ -308,6 +320,7 @@ class Coordinator:
             return
         yield Hold(update.update_id)
         self.turns.close(update.update_id)
+        self._failures.succeeded(update.worker)
         weights = {name: array.copy() for name, array in update.tensors.items()}
         yield from self._make_first_version(weights, [UpdateRecord.of(update, 0)], now)
 
@@ -330,15 +343,16 @@ class Coordinator:
             yield Reject(update.update_id, verdict)
             if verdict in OF_THE_TRAINING:
                 why = f"{verdict}, {REASONS[verdict]}{ADVICE.get(verdict, '')}"
-                yield from self._turn_failed(update, why, now, self._rejections)
-            else:
-                yield from self._closed(update.update_id, now)
+                yield from self._turn_failed(update, why, now)
+                return
+            if verdict in OF_THEIR_TIME:
+                self.turns.site_is_back(update.client)
+            yield from self._closed(update.update_id, now)
             return
         update = verdict.update
         yield Hold(update.update_id)
-        self._failures.clear()
-        self._rejections.clear()
         self.turns.contributed(update)
+        self.turns.admit_again(self._failures.succeeded(update.worker))
         staleness = self.version - update.base_version
         self.buffer.add(update, UpdateRecord.of(update, staleness, verdict.norms))
         self._timers.hold(now)
@@ -368,26 +382,53 @@ class Coordinator:
         return newest == (self.version, self._attempt)
 
     def _turn_failed(
-        self,
-        answer: ClientFailed | ClientUpdate,
-        why: str,
-        now: float,
-        failures: FailuresInARow | None = None,
+        self, answer: ClientFailed | ClientUpdate, why: str, now: float
     ) -> Iterator[Effect]:
-        """Close a turn whose answer cannot be used. If too many such turns follow each other, the
-        run ends.
-        """
-        if not self.turns.close(answer.update_id):
+        """Continue without the client whose answer cannot be used."""
+        if not answer.client.isdecimal():
+            yield from self._site_failed(answer, now)
             return
-        failures = failures or self._failures
-        failures.add(answer.turn)
-        if failures.hopeless(self.turns.oldest_open(), self.phase == "initialising"):
-            detail = f"{failures.count} trainings failed in a row: {one_line(why)}"
-            yield from self._finish("failed", detail, now)
-        elif self.phase == "initialising":
-            yield from self._ask_for_weights(now)
-        else:
+        if not self.turns.fail(answer.update_id):
+            return
+        self._failures.add(answer, why, self.turns.next)
+        if self.phase == "running":
             yield from self._issue(now)
+        elif self._failures.in_a_row >= MIN_TRIES:
+            yield from self._give_up(now)
+        else:
+            yield from self._ask_for_weights(now)
+
+    def _site_failed(self, answer: ClientFailed | ClientUpdate, now: float) -> Iterator[Effect]:
+        """Do not wait for this site. A site's failure never ends a run, because people can repair
+        the site.
+        """
+        has_counted = answer.client in self.admission.residents
+        may_be_gone = isinstance(answer, ClientFailed) and not has_counted
+        if may_be_gone or answer.base_version == self.version:
+            self.turns.leave_site_out(answer.client, until_it_answers=may_be_gone)
+            yield from self._issue(now)
+
+    def _go_on_without_failed(self, now: float) -> Iterator[Effect]:
+        """Decide what happens if only failing clients could fill the buffer."""
+        aggregation = self.experiment.aggregation
+        hopeless = self._failures.all_seem_to_fail(self.turns.open_numbers())
+        if not (hopeless or self.turns.only_failed_are_missing()):
+            return
+        enough = self.buffer.size >= self._min_updates
+        if enough and aggregation.trigger == "deadline":
+            return
+        if enough and aggregation.on_deadline != "abort":
+            self._failures.end_row()
+            yield from self._close("failures", now)
+        elif self._failures.tried_enough:
+            yield from self._give_up(now)
+        elif self.turns.left_out:
+            self.turns.admit_again(self.turns.left_out)
+            yield from self._issue(now)
+
+    def _give_up(self, now: float) -> Iterator[Effect]:
+        why = self._failures.explain(self.experiment, self.buffer.size)
+        yield from self._finish("failed", why, now)
 
     def _on_evaluation(self, evaluation: Evaluation, now: float) -> Iterator[Effect]:
         reason = first_reason(EVALUATION_CHECKS, evaluation, self.run, self.version)
@@ -425,6 +466,7 @@ class Coordinator:
         updates.
         """
         if self._secure:
+            self._closed_by = closed_by
             self.buffer.close()
             yield from self._save_buffer()
             yield self._ask_helper()
@@ -447,6 +489,7 @@ class Coordinator:
         self._resident_failed = False
         self._timers.release()
         self.turns.start_version()
+        self._failures.start_version()
         state, turn = self.buffer.state, self.turns.resume_from
         is_last = self.version >= self.experiment.experiment.versions
         publish = None if is_last else self._publish()
@@ -490,6 +533,10 @@ class Coordinator:
         else:
             self._timers.restart_deadline(now)
             self._extensions += 1
+            if self.turns.left_out and not self.turns.open:
+                # The clients for which the version waits may never come.
+                self.turns.admit_again(self.turns.left_out)
+                yield from self._issue(now)
             # Publish again at extensions 1, 2, 4, 8, …. A mailbox may have lost the model, but must
             # not be flooded.
             if self._extensions & (self._extensions - 1) == 0:
@@ -569,13 +616,24 @@ class Coordinator:
     # ---- turns and timers
 
     def _issue(self, now: float) -> Iterator[Effect]:
-        if self.phase == "running":
-            assignments = self.turns.issue(self.version, now)
-            if assignments:
-                yield Assign(assignments, self.turns.patience.seconds)
-            if self.turns.settled(self.version):
-                yield from self._step("quorum", now)
-                yield from self._issue(now)
+        if self.phase != "running" or self.buffer.awaits_masks:
+            return
+        assignments = self.turns.issue(self.version, now)
+        if assignments:
+            yield Assign(assignments, self.turns.patience.seconds)
+        if not self.experiment.samples_secretly:
+            yield from self._go_on_without_failed(now)
+        elif self.turns.settled(self.version):
+            yield from self._end_sampled_cohort(now)
+
+    def _end_sampled_cohort(self, now: float) -> Iterator[Effect]:
+        """Make a version even without updates, unless it seems that no client can train."""
+        clients = self.experiment.task.clients
+        if not self.buffer.size and self._failures.tried_enough_clients(clients):
+            yield from self._give_up(now)
+        else:
+            yield from self._step("quorum", now)
+            yield from self._issue(now)
 
     def _closed(self, update_id: str, now: float) -> Iterator[Effect]:
         if self.turns.close(update_id):

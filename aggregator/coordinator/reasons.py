@@ -57,7 +57,14 @@ REASONS: Mapping[str, str] = {
 OF_THEIR_TIME = ("late", "too_stale", "superseded", "repeated", "in_buffer", "too_soon")
 
 #: Reasons caused by the training itself, so the next training would fail in the same way.
-OF_THE_TRAINING = ("wrong_kind", "wrong_shape", "no_examples", "too_long", "not_finite")
+OF_THE_TRAINING = (
+    "wrong_kind",
+    "wrong_shape",
+    "no_examples",
+    "too_many_examples",
+    "too_long",
+    "not_finite",
+)
 #: Reasons that make it impossible to begin a run with these weights of version 0.
 OF_THE_MODEL = ("wrong_kind", "no_model", "not_finite")
 #: Advice for users about some of these reasons.

@@ -13,13 +13,18 @@ The selection chooses among the clients that are available and not busy. If too 
 available, turns wait until another client becomes available (``next_call``), a client finishes its
 turn, or a version is made.
 
+A client whose training has failed is *left out*: it gets no further turn until the next version,
+unless the coordinator admits it again. A site that has failed is left out too, so that no version
+waits for it. If a site fails before it has sent any update, its service usually ends. So such a
+site stays left out until it sends an update.
+
 With ``privacy.sampling``, a secret decides for each client whether it is in the cohort. Dropouts
 are not replaced. The version is made when every turn was answered, has failed or is overdue.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from fluffle.aggregator.coordinator.patience import Patience
 from fluffle.aggregator.coordinator.selection import NEVER, Selector, sample_cohort
@@ -73,6 +78,10 @@ class Turns:
         self._sampled = -1
         #: Whether a turn waits because no client is available.
         self._waits = False
+        #: The pooled clients that are left out, each with its failed turn.
+        self.left_out: dict[str, Assignment] = {}
+        #: The sites that are left out, each with whether it stays so in later versions.
+        self._sites_left_out: dict[str, bool] = {}
 
     @property
     def resume_from(self) -> int:
@@ -91,6 +100,8 @@ class Turns:
             self._cohort.clear()
             self._again.clear()
         self._in_buffer.clear()
+        self.left_out.clear()
+        self._sites_left_out = {site: True for site, stays in self._sites_left_out.items() if stays}
         self._waits = False
         self.first = self.next
 
@@ -148,6 +159,8 @@ class Turns:
         """End the turn of this update, and remember that the buffer contains the update."""
         self.close(update.update_id)
         self._in_buffer.add(update.client)
+        self.left_out.pop(update.client, None)
+        self.site_is_back(update.client)
         if self._cohort_mode:
             self._cohort[update.client] = True
         if self._states is not None and update.client.isdecimal():
@@ -162,6 +175,57 @@ class Turns:
         self._busy.discard(entry[0].client)
         self._selector.freed(entry[0].client)
         return True
+
+    def fail(self, update_id: str) -> bool:
+        """End a turn whose training has failed, and leave its client out. Returns False if the turn
+        was not open.
+        """
+        if update_id not in self.open:
+            return False
+        assignment, _ = self.open[update_id]
+        self.close(update_id)
+        # The late update of an earlier turn may already count for this cohort.
+        has_its_place = self._cohort_mode and assignment.client in self._in_buffer
+        if assignment.kind == "train" and not has_its_place:
+            self.left_out[assignment.client] = assignment
+        return True
+
+    def leave_site_out(self, site: str, until_it_answers: bool) -> None:
+        """Do not wait for this site. until_it_answers: not in later versions either."""
+        self._sites_left_out[site] = until_it_answers
+
+    def site_is_back(self, site: str) -> None:
+        """Wait for this site again, because it has sent a valid update."""
+        self._sites_left_out.pop(site, None)
+
+    def admit_again(self, clients: Iterable[str]) -> None:
+        """Allow further turns for these clients, if they are left out."""
+        for client in list(clients):
+            failed_turn = self.left_out.pop(client, None)
+            if failed_turn is None:
+                continue
+            self._selector.freed(client)
+            # The number of a turn decides its random numbers, so a deterministic cohort repeats it.
+            if self._experiment.aggregation.deterministic and self._places_left() > 0:
+                self._again.append(failed_turn)
+
+    def only_failed_are_missing(self) -> bool:
+        """Returns whether clients are left out, and no other client can bring the open buffer
+        closer to its quorum.
+        """
+        if not self.left_out and not self._sites_left_out:
+            return False
+        if self.open and self._experiment.aggregation.trigger != "clients":
+            return False
+        if self._everybody_has_answered():
+            return True
+        # A selection may forbid the remaining clients.
+        nobody_comes = not self._waits or self._selector.next_arrival == NEVER
+        sites_answered = all(
+            site in self._in_buffer or site in self._sites_left_out
+            for site in self._experiment.residents
+        )
+        return not self.open and nobody_comes and sites_answered
 
     def overdue(self, now: float) -> list[Assignment]:
         """End the turns that have no answer at their deadline. Returns these turns as dropouts."""
@@ -188,14 +252,27 @@ class Turns:
         """Returns whether a client has become available for a waiting turn."""
         return self._waits and now >= self._selector.next_arrival
 
-    def oldest_open(self) -> float:
-        """Returns the lowest number of an open turn. Returns infinity if no turn is open."""
-        return min((assignment.turn for assignment, _ in self.open.values()), default=float("inf"))
+    def open_numbers(self) -> Iterator[int]:
+        """Yields the number of each open turn."""
+        return (assignment.turn for assignment, _ in self.open.values())
+
+    def _everybody_has_answered(self) -> bool:
+        """Returns whether each client has an update in the open buffer, or is left out."""
+        left_out = [*self.left_out, *self._sites_left_out]
+        without_update = sum(client not in self._in_buffer for client in left_out)
+        return len(self._in_buffer) + without_update >= self._experiment.everybody
+
+    def _places_left(self) -> int:
+        """Returns how many more clients the cohort needs."""
+        return self._concurrency - len(self._in_buffer) - len(self.open) - len(self._again)
 
     def _fill(self, version: int, now: float) -> list[Assignment]:
         issued: list[Assignment] = []
-        while len(self.open) < self._concurrency:
+        able = self._experiment.task.clients - len(self.left_out)
+        while len(self.open) < min(self._concurrency, able):
             taken = self._busy | self._in_buffer if self._once else self._busy
+            if self.left_out:
+                taken = taken | self.left_out.keys()
             chosen = self._choose(version, now, taken)
             if not chosen:
                 self._waits = True
@@ -217,7 +294,8 @@ class Turns:
                     issued.append(self._open(client, version, now))
         issued += [self._add(assignment, now) for assignment in self._again]
         self._again.clear()
-        while len(self._in_buffer) + len(self.open) < wanted:
+        able = self._experiment.task.clients - len(self.left_out)
+        while len(self._in_buffer) + len(self.open) < min(wanted, able):
             chosen = self._choose(version, now, self._cohort) or self._absent(now)
             if not chosen:
                 self._waits = True
@@ -248,10 +326,14 @@ class Turns:
         )
 
     def _absent(self, now: float) -> list[str]:
-        """Returns a client of the cohort that has dropped out or failed, but is available now.
-        Returns an empty list if there is no such client.
+        """Returns a client of the cohort that has dropped out or was admitted again, and is
+        available now. Returns an empty list if there is no such client.
         """
-        absent = [c for c, done in self._cohort.items() if not done and c not in self._busy]
+        absent = [
+            client
+            for client, done in self._cohort.items()
+            if not done and client not in self._busy and client not in self.left_out
+        ]
         self._selector.wait_for(absent, now)
         return [client for client in absent if self._selector.is_there(client, now)][:1]
 

@@ -117,7 +117,7 @@ def caveats(ledger: LedgerReader) -> list[str]:
         )
     if failed := sums.failures(ledger):
         found.append(
-            f"{failed} trainings failed, and other clients replaced them: if a training failed "
+            f"{failed} trainings failed, and the run went on without them: if a training failed "
             "because of the client's data, these data affect which clients train, and when"
         )
     late = ledger.count("versions WHERE closed_by = 'deadline'")

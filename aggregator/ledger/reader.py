@@ -234,6 +234,8 @@ class LedgerReader:
                 " WHERE client GLOB '*[^0-9]*' AND disposition != 'unused' GROUP BY client"
             )
         )
+        failed = self.query("SELECT DISTINCT client FROM failures WHERE client GLOB '*[^0-9]*'")
+        checkpoint.failed_sites = [site for (site,) in failed if site not in checkpoint.residents]
         # In a site's update, ``turn`` is the attempt + 1. Ignore very large numbers: a site may
         # send an attempt that the aggregator has never published.
         ((checkpoint.attempt,),) = self.query(

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from fluffle.aggregator.ledger import sums
+from fluffle.aggregator.ledger.failed_clients import failed_clients
 from fluffle.aggregator.ledger.personal import personal
 from fluffle.aggregator.ledger.privacy import privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -49,6 +50,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "duplicates": now.duplicates,
         "dropouts": now.dropouts,
         "failures": now.failures,
+        "failed_clients": [asdict(client) for client in failed_clients(ledger)],
         "accuracy": now.metrics.get("accuracy"),
         "loss": now.metrics.get("loss"),
         "metrics": now.of_model,

@@ -88,7 +88,9 @@ def versions_say_what_they_are_made_of(
     table = experiment.aggregation
     trigger = own_one(TRIGGER, "aggregation.trigger", table.trigger, table.trigger_parameters)
     full = "quorum" if table.trigger == UPDATES else "trigger"
-    reasons = ("initial", "deadline", full)
+    reasons = ["initial", "deadline", full]
+    if ledger.count("failures") or ledger.count("rejections"):
+        reasons.append("failures")
     quorum = experiment.quorum
     if table.quorum is None and experiment.residents:
         # The default quorum grows when sites join a run.

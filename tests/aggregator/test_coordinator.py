@@ -24,7 +24,6 @@ from fluffle.aggregator.coordinator.effects import (
     Reject,
     SaveBuffer,
 )
-from fluffle.aggregator.coordinator.failures import MAX_FAILURES
 from fluffle.aggregator.coordinator.timers import FINAL_AGAIN_S, FINAL_WAIT_S
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import (
@@ -263,12 +262,12 @@ def test_on_deadline_abort_ends_the_run() -> None:
 def test_what_cannot_be_used_is_rejected_and_the_turn_goes_on(
     changes: dict[str, Any], reason: str
 ) -> None:
-    driver = Driver()
+    driver = Driver(participation={"concurrency": 5})
     effects = driver.give(**changes)
     assert only(Reject, effects).reason == reason
     assert none(Hold, effects)
     assert driver.coordinator.buffer.size == 0
-    assert len(driver.coordinator.turns.open) == 6
+    assert len(driver.coordinator.turns.open) == 5
 
 
 def test_a_duplicate_is_acked_and_not_folded() -> None:
@@ -348,7 +347,7 @@ def test_a_failed_training_costs_no_deadline() -> None:
 
 def test_nothing_but_failures_ends_the_run_with_their_reason() -> None:
     driver = Driver(participation={"concurrency": 4})
-    for _ in range(3):
+    for _ in range(5):  # each of the six clients is tried
         assert none(Finish, driver.give(failure(driver.turn())))
     finish = only(Finish, driver.give(failure(driver.turn())))
     assert finish.status == "failed"
@@ -357,10 +356,10 @@ def test_nothing_but_failures_ends_the_run_with_their_reason() -> None:
 
 def test_a_broken_worker_cannot_end_the_run_of_one_that_is_slow() -> None:
     # Given a turn that somebody is busy with
-    driver = Driver(participation={"concurrency": 4})
+    driver = Driver(task={"clients": 1000}, participation={"concurrency": 4})
     slow = driver.update()
     # When all others fail, again and again
-    for _ in range(100):
+    for _ in range(300):
         assert none(Finish, driver.give(failure(driver.turn())))
     # Then its update still counts, and ends the row of failures
     only(Hold, driver.give(slow))
@@ -371,15 +370,12 @@ def test_a_broken_worker_cannot_end_the_run_of_one_that_is_slow() -> None:
 def test_a_run_whose_every_update_is_rejected_ends_and_says_why() -> None:
     # Given trainings that end far from everything, as with too high a learning rate
     driver = Driver(participation={"concurrency": 4})
-    for _ in range(MAX_FAILURES - 1):
+    for _ in range(5):
         assert none(Finish, driver.give(tensors=weights(1e12)))
-    # Then there is an end to it, unless one of them is of use
-    driver.give()
-    for _ in range(MAX_FAILURES - 1):
-        assert none(Finish, driver.give(tensors=weights(1e12)))
+    # Then the run ends when each of its six clients was rejected
     finish = only(Finish, driver.give(tensors=weights(1e12)))
     assert finish.status == "failed"
-    assert "30 trainings failed in a row: too_long" in finish.detail
+    assert "6 trainings failed in a row: too_long" in finish.detail
     assert "try a smaller training.learning_rate" in finish.detail
 
 
@@ -753,8 +749,8 @@ def test_a_turn_names_the_state_that_goes_with_what_was_folded_of_its_client() -
     # When the other is rejected, its client goes on from where it was
     effects = driver.give(to=second, tensors=weights(), after="")
     assert only(Reject, effects).reason == "wrong_shape"
-    (fourth,) = driver.assigned(effects)
-    assert (fourth.client, fourth.after) == (second.client, "")
+    effects = driver.give(to=third, tensors=with_control(), after=third.after)
+    assert {turn.client: turn.after for turn in driver.assigned(effects)}[second.client] == ""
 
 
 def test_of_two_turns_that_went_on_from_one_state_only_the_first_to_arrive_counts() -> None:

@@ -138,8 +138,8 @@ def test_who_is_in_the_buffer_is_not_asked_to_train_for_it_again() -> None:
 
 
 def test_a_site_whose_training_failed_is_asked_again_though_others_have_answered() -> None:
-    # Given a version that waits for all three, of whom one could not train
-    sites = Sites(aggregation={"quorum": 3, "deadline_s": 10, "on_deadline": "extend"})
+    # Given a version that needs all three, of whom one could not train
+    sites = Sites(aggregation={"quorum": 3, "min_updates": 3, "deadline_s": 10})
     sites.send("clinic-2")
     sites.send("lab-3")
     fields = {"run": RUN, "turn": 1, "base_version": 0, "worker": "w", "reason": "MemoryError"}

@@ -67,7 +67,7 @@ _STOP_LOOK_UP_S = 0.5
 #: After repeated failures, a slot rests for ``_REST_S`` to ``_LONGEST_REST_S`` seconds, so that a
 #: broken worker does not take all turns.
 _REST_S = 0.1
-_LONGEST_REST_S = 30.0
+_LONGEST_REST_S = 10.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -377,7 +377,11 @@ class Slot:
 
     def _rest(self, run: RunStamp) -> None:
         """Wait between two turns if trainings have failed, or if the plan sets a pause."""
-        rest = min(_LONGEST_REST_S, _REST_S * 2**self._failures) if self._failures else 0.0
+        rest = 0.0
+        # A single failure is probably the client's. Workers that simulate a run together have the
+        # same code and data, so another one would fail too.
+        if self._failures > 1 and not self._worker.simulate_devices:
+            rest = min(_LONGEST_REST_S, _REST_S * 2 ** min(self._failures, 16))
         self._wait(rest)
         self._live(self._pause_s - rest, run)
 

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TextIO
@@ -33,6 +33,8 @@ _log = logging.getLogger(__name__)
 _LINE_EVERY_S = 10.0
 #: Rates are averages over this time, in seconds.
 _WINDOW_S = 15.0
+#: A summary gives the reasons of so many failed clients, and the names of so many others.
+_EXPLAINED_CLIENTS, _NAMED_CLIENTS = 3, 20
 
 
 def _stderr() -> TextIO:
@@ -178,6 +180,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         ("status", with_detail(summary)),
         ("versions", str(summary["versions"])),
         ("updates", f"{summary['updates_counted']} counted, {lost}"),
+        *failed_client_rows(summary.get("failed_clients") or []),
         *(readable(summary["metrics"]) or [("evaluation", "–")]),
         ("by client", _by_client(summary["by_client"]) if summary.get("by_client") else None),
         ("time", f"{_duration(summary['wall_s'])}, {summary['updates_per_s'] or '–'} updates/s"),
@@ -191,6 +194,22 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         ("report", to_paste("report", folder)),
     ]
     console.print(in_two_columns(rows))
+
+
+def failed_client_rows(failed: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
+    """Returns rows that name the clients without usable updates, from ``failed_clients`` of a
+    summary. The first clients get a row each, with the reason.
+    """
+    lines = [
+        f"client {entry['client']} ({entry['times']} ×): {entry['reason']}"
+        for entry in failed[:_EXPLAINED_CLIENTS]
+    ]
+    others = [entry["client"] for entry in failed[_EXPLAINED_CLIENTS:]]
+    if len(others) > _NAMED_CLIENTS:
+        others[_NAMED_CLIENTS:] = [f"and {len(others) - _NAMED_CLIENTS} more"]
+    if others:
+        lines.append(f"also {', '.join(others)}")
+    return [("" if at else "failed", line) for at, line in enumerate(lines)]
 
 
 def with_detail(found: Mapping[str, Any]) -> str:

@@ -60,6 +60,7 @@ from fluffle.worker.services.turn import (
 )
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.task import StreamedTask
+from fluffle.worker.tasks.usable import first_usable_client
 
 if TYPE_CHECKING:
     from fluffle.worker.tasks.task import Task
@@ -203,7 +204,12 @@ class Clients:
             elif isinstance(action, Begin):
                 self._begin(turn, action.model, action.outcome)
             elif isinstance(action, Train):
-                examples = self._counts.of(action.model.plan)(turn.assignment.client)
+                count = self._counts.of(action.model.plan)
+                try:
+                    examples = count(turn.assignment.client)
+                except UserError as error:  # an error in a task ends one turn, not the run
+                    reply = error
+                    continue
                 seconds = action.takes_s(examples)
                 turn.wait(seconds)
                 if action.needed:
@@ -228,12 +234,17 @@ class Clients:
     def _begin(self, turn: InFlight, model: GlobalModel, outcome: DeviceOutcome) -> None:
         client, number = turn.assignment.client, turn.assignment.turn
         download, upload = self._bytes_of(model)
+        count = self._counts.of(model.plan)
+        try:
+            examples = count(client)
+        except UserError:
+            examples = 0  # the training reports this error
         turn.begun = TurnStart(turn.at, outcome, download, upload)
         self._free_at[client] = end_of(
             outcome,
             download=download,
             upload=upload,
-            examples=self._counts.of(model.plan)(client),
+            examples=examples,
             at=turn.at,
         )
         self._log.note("start", client=client, turn=number, version=model.version)
@@ -325,7 +336,7 @@ def _counting(plan: Plan) -> Callable[[str], int]:
     def count(client: str) -> int:
         return trying(task, lambda: _count(task, client))
 
-    count("0")
+    first_usable_client(task, count)
     return count
 
 

@@ -58,12 +58,15 @@ KINDS: Mapping[str, str] = {
     "poison": "step",
     # The aggregator's clock goes ``seconds`` ahead.
     "clock-jump": "step",
+    # The client that is training becomes bad, in one of the ways of ``training.FLAWS``: for this
+    # training if ``seconds`` is 0, else for the rest of the run.
+    "bad-client": "training",
 }
 
 #: About how many of each a schedule without faults has.
 _USUAL: Mapping[str, int] = {
     "aggregator": 220, "worker": 160, "disk": 70, "confirm": 40, "ack": 25, "step": 230,
-    "publish": 6,
+    "publish": 6, "training": 6,
 }  # fmt: skip
 #: How likely each kind is against the others.
 _WEIGHTS: Mapping[str, int] = {
@@ -71,14 +74,19 @@ _WEIGHTS: Mapping[str, int] = {
     "lost-confirm": 3, "duplicate": 2, "delay": 2,
     "cut-aggregator": 2, "poison": 2,
 }  # fmt: skip
+#: The share of schedules that have a bad client, besides their other faults.
+_WITH_BAD_CLIENT = 0.3
 MAX_FAULTS = 8
 
 
 def draw(seed: int) -> tuple[Fault, ...]:
     """The faults of one schedule."""
     random = Random(f"faults {seed}")
-    weights = [_WEIGHTS.get(kind, 1) for kind in KINDS]
-    kinds = random.choices(list(KINDS), weights, k=random.randint(1, MAX_FAULTS))
+    common = [kind for kind in KINDS if kind != "bad-client"]
+    weights = [_WEIGHTS.get(kind, 1) for kind in common]
+    kinds = random.choices(common, weights, k=random.randint(1, MAX_FAULTS))
+    if Random(f"bad client {seed}").random() < _WITH_BAD_CLIENT:
+        kinds.append("bad-client")
     return tuple(
         Fault(
             kind,

@@ -7,6 +7,7 @@ from random import Random
 from typing import Any, Literal
 
 from fluffle.schemas import Experiment
+from fluffle.schemas.privacy import separation_of
 from fluffle.schemas.steps import remembers
 
 #: What is done to an update before it leaves; of the first kind clients remember something.
@@ -48,6 +49,16 @@ class Setting:
     states: Literal["none", "shared", "own"]
     #: Sites wait for the next run when one is over.
     sites_stay: bool
+
+    @property
+    def can_spare_a_client(self) -> bool:
+        """Whether the other clients are enough for every version if one client is bad."""
+        experiment = self.experiment
+        if experiment.aggregation.on_deadline == "abort":
+            return False
+        versions_apart = separation_of(experiment)
+        in_earlier_versions = (versions_apart - 1) * experiment.quorum
+        return experiment.everybody - 1 - in_earlier_versions >= experiment.min_updates
 
 
 def draw(seed: int) -> Setting:

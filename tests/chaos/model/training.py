@@ -12,6 +12,9 @@ from fluffle.schemas.tensors import model_groups, named
 from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 
+#: The ways in which a client can be bad. Workers notice the first two, the aggregator the others.
+FLAWS = ("raises", "nan", "no_examples", "too_many_examples")
+
 
 def initial_weights() -> Tensors:
     """Version 0."""
@@ -24,11 +27,15 @@ def initial_weights() -> Tensors:
 class TinyTrainer:
     """Trains a model of five numbers."""
 
-    def __init__(self, sleep: Callable[[], None], failing: int) -> None:
+    def __init__(
+        self, sleep: Callable[[], None], failing: int, flaw_of: Callable[[str], str | None]
+    ) -> None:
         """
         sleep: lets the time of a training pass.
         failing: every so-many-th pair of client and turn fails; 0 for none.
+        flaw_of: which of ``FLAWS`` this client has in the present training, if any.
         """
+        self._flaw_of = flaw_of
         self._sleep = sleep
         self._failing = failing
 
@@ -50,9 +57,11 @@ class TinyTrainer:
                 raise TrainingStopped
             self._sleep()
         drawn = zlib.crc32(f"{job.client}:{job.turn}".encode()) % 9973
-        if self._failing and drawn % self._failing == 0:
+        flaw = self._flaw_of(job.client)
+        if flaw == "raises" or (self._failing and drawn % self._failing == 0):
             raise RuntimeError("this training fails")
-        pull = np.float32(drawn / 9973)
+        pull = np.float32("nan" if flaw == "nan" else drawn / 9973)
+        examples = {"no_examples": 0, "too_many_examples": 10**8}.get(flaw or "", 1 + drawn % 50)
         c = group("control", base)
         kept = job.state
         own = c if kept is None else group("control", kept) or [np.zeros_like(a) for a in c]
@@ -62,7 +71,7 @@ class TinyTrainer:
                 name: a * np.float32(0.7) + pull * np.float32(0.3)
                 for name, a in model_groups(base).items()
             },
-            examples=1 + drawn % 50,
+            examples=examples,
             metrics={"loss": float(pull)},
             extra=named("control", [a - b for a, b in zip(following, own, strict=True)]),
             state=named("control", following),

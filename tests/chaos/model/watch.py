@@ -196,7 +196,8 @@ class Watch:
         allowed = {"finished"}
         if experiment.aggregation.on_deadline == "abort":
             allowed.add("aborted")
-        if self._world.setting.failing:
+        too_few = self._world.bad_client is not None and not self._world.setting.can_spare_a_client
+        if self._world.setting.failing or too_few:
             allowed.add("failed")
         if outcome not in allowed or ledger.meta["status"] != outcome:
             yield f"the run ended as {outcome}, the ledger says {ledger.meta['status']}"
@@ -240,6 +241,8 @@ class Watch:
         """Whether a message with which nothing is wrong can come to be rejected for this."""
         if not isinstance(message, ClientUpdate):
             return False
+        if reason in ("no_examples", "too_many_examples"):
+            return message.client == self._world.bad_client
         if reason == "superseded":
             return self._keeps_state
         if reason == "repeated":

@@ -40,7 +40,7 @@ from tests.chaos.model.disk import FaultyStates, faulty_disk
 from tests.chaos.model.faults import KINDS, Fault
 from tests.chaos.model.ports import FaultyAggregatorPort, FaultyWorkerPort
 from tests.chaos.model.scheduler import Crash, Scheduler, Task, current
-from tests.chaos.model.training import TinyTrainer, initial_weights
+from tests.chaos.model.training import FLAWS, TinyTrainer, initial_weights
 from tests.chaos.model.watch import Watch
 
 #: A run without faults takes a few hundred steps of the scheduler.
@@ -133,6 +133,9 @@ class World:
         self._due: dict[tuple[str, int], list[Fault]] = {}
         for fault in self.faults:
             self._due.setdefault((KINDS[fault.kind], fault.n), []).append(fault)
+        #: The client that a fault has made bad, and the flaw that it still has.
+        self.bad_client: str | None = None
+        self._flaw: str | None = None
         self._broker_up_at = 0.0
         self._disk_free_at = 0.0
         self._asked = 0
@@ -192,7 +195,8 @@ class World:
         trained a client did not matter.
         """
         deterministic = self.setting.experiment.aggregation.deterministic
-        return deterministic and self.setting.states != "own" and not self.watch.turns_lost
+        complete = not self.watch.turns_lost and self.bad_client is None
+        return deterministic and self.setting.states != "own" and complete
 
     def note(self, text: str) -> None:
         """Into the history."""
@@ -335,7 +339,19 @@ class World:
             self.point("training")
             self.scheduler.sleep(self._random.random() * self.setting.train_s)
 
-        return TinyTrainer(sleep, self.setting.failing)
+        return TinyTrainer(sleep, self.setting.failing, self._flaw_of)
+
+    def _flaw_of(self, client: str) -> str | None:
+        # A run that needs all its sites waits until somebody has repaired a bad one.
+        if self.setting.experiment.residents and not self.setting.can_spare_a_client:
+            return None
+        fault = self.strikes("training")
+        if fault is None:
+            return self._flaw if client == self.bad_client else None
+        self.bad_client = client
+        flaw = FLAWS[fault.pick % len(FLAWS)]
+        self._flaw = flaw if fault.seconds else None
+        return flaw
 
     def _start(self, process: Process, bodies: Sequence[Callable[[], None]]) -> None:
         self._processes.append(process)

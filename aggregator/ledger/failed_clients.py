@@ -1,0 +1,49 @@
+"""Reads which clients gave no usable update: their trainings failed, or their updates were rejected
+for their contents.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from fluffle.aggregator.coordinator.reasons import OF_THE_TRAINING, REASONS
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.schemas.codec import one_line
+from fluffle.schemas.messages import INITIALISE, assignment_id, client_of
+
+
+@dataclass
+class FailedClient:
+    """A client with trainings that gave no usable update."""
+
+    client: str
+    #: The number of such trainings, and the reason for the last one.
+    times: int = 0
+    reason: str = ""
+
+
+def failed_clients(ledger: LedgerReader) -> list[FailedClient]:
+    """Returns these clients. Those that have failed most often come first."""
+    run_id = ledger.meta["run_id"]
+    # Making version 0 is the work of a worker, although its turn names a client.
+    of_version_0 = assignment_id(run_id, INITIALISE, "0")
+    events = ledger.query(
+        "SELECT MAX(at), client, TOTAL(times), reason FROM failures WHERE assignment_id != ?"
+        " GROUP BY client",
+        of_version_0,
+    )
+    places = ", ".join("?" * len(OF_THE_TRAINING))
+    for at, update_id, times, reason in ledger.query(
+        "SELECT at, message_id, times, reason FROM rejections"
+        f" WHERE reason IN ({places}) AND message_id != ?",
+        *OF_THE_TRAINING,
+        of_version_0,
+    ):
+        if (client := client_of(run_id, update_id)) is not None:
+            events.append((at, client, times, f"rejected as {reason}: {REASONS[reason]}"))
+    by_name: dict[str, FailedClient] = {}
+    for _, client, times, reason in sorted(events):
+        entry = by_name.setdefault(client, FailedClient(one_line(client)))
+        entry.times += int(times)
+        entry.reason = one_line(reason)
+    return sorted(by_name.values(), key=lambda e: (-e.times, len(e.client), e.client))

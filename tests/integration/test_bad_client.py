@@ -1,0 +1,163 @@
+"""One bad client ends no run, and the model is that of the other clients."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from rich.console import Console
+
+import fluffle as fl
+from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.verify import replay, verify
+from fluffle.monitor.display import print_summary
+from tests.marks import deeper
+
+#: Each client moves one number half of the way to the client's own value. The values are from 0 to
+#: 0.4; the bad client's value would be 9.
+TASK = """
+import numpy as np
+import fluffle as fl
+
+
+class Means(fl.ArrayTask):
+    def __init__(self, flaw, bad="3"):
+        self.flaw, self.bad = flaw, bad
+
+    def weights(self):
+        return {"mean": np.zeros(1, np.float32)}
+
+    def client_indices(self, client):
+        if client == self.bad and self.flaw == "unreadable":
+            raise OSError("the disk of this client is broken")
+        return np.arange(0 if client == self.bad and self.flaw == "empty" else 10)
+
+    def train(self, weights, client, rng, state, version):
+        examples, value = len(self.client_indices(client)), int(client) % 5 / 10
+        if client == self.bad and (self.flaw == "raises" or (self.flaw, version) == ("once", 1)):
+            raise OSError("the disk of this client is broken")
+        if client == self.bad:
+            value = {"nan": np.nan, "huge": 1e20}.get(self.flaw, value)
+        return {"mean": (weights["mean"] + value) / 2}, examples, {}, {}
+
+    def evaluate(self, weights):
+        return {"loss": abs(float(weights["mean"][0]) - 0.2)}
+"""
+ROUNDS = {"mode": "cohort", "strategy": "fedavg", "deadline_s": 600.0}
+#: A word of the reason that the summary gives for each flaw.
+CAUSES = {
+    "raises": "disk",
+    "unreadable": "disk",
+    "empty": "examples",
+    "nan": "diverged",
+    "huge": "too_long",
+}
+
+
+def run(folder: Path, flaw: str, bad: str = "3", **keys: Any) -> fl.Run:
+    (folder / "means.py").write_text(TASK)
+    keys = {"clients": 10, "versions": 4, "clock": "virtual", "slots": 1, **keys}
+    task = {"name": "means.py:Means", "parameters": {"flaw": flaw, "bad": bad}}
+    tables = {"task": task, **keys.pop("tables", {})}
+    return fl.run(tables, out=folder / "run", code=folder, progress=False, **keys)
+
+
+def mean_of(finished: fl.Run) -> float:
+    assert finished.summary["status"] == "finished", finished.summary["detail"]
+    with opened(finished.folder) as ledger:
+        assert verify(ledger) == []
+    return float(finished.model["mean"][0])
+
+
+def without(bad: str, clients: int, rounds: int = 4) -> float:
+    """The model after these rounds of all other clients."""
+    values = [client % 5 / 10 for client in range(clients) if str(client) != bad]
+    return float(np.mean(values)) * (1 - 0.5**rounds)
+
+
+@pytest.mark.parametrize("clock", ["virtual", "real"])
+@pytest.mark.parametrize(("clients", "bad"), [(10, "0"), deeper(100, "99")])
+@pytest.mark.parametrize("flaw", CAUSES)
+def test_rounds_average_the_other_clients_and_the_summary_names_the_bad_one(
+    tmp_path: Path, flaw: str, clients: int, bad: str, clock: str
+) -> None:
+    finished = run(tmp_path, flaw, bad, clients=clients, clock=clock, **ROUNDS)
+    assert mean_of(finished) == pytest.approx(without(bad, clients), abs=1e-6)
+    (failed,) = finished.summary["failed_clients"]
+    assert (failed["client"], failed["times"]) == (bad, 4)
+    assert CAUSES[flaw] in failed["reason"]
+    screen = io.StringIO()
+    print_summary(Console(file=screen, width=200), finished.summary, finished.folder)
+    assert f"client {bad} (4 ×): " in screen.getvalue()
+
+
+def test_rounds_over_rabbitmq_go_on_too(tmp_path: Path, rabbitmq: Any) -> None:
+    finished = run(tmp_path, "raises", clock="real", broker=rabbitmq.url, workers=2, **ROUNDS)
+    assert mean_of(finished) == pytest.approx(without("3", 10), abs=1e-6)
+
+
+def test_a_client_that_fails_once_misses_only_this_round(tmp_path: Path) -> None:
+    finished = run(tmp_path, "once", **ROUNDS)
+    assert finished.summary["updates_counted"] == 39
+    assert mean_of(finished) == pytest.approx(without("", 10), abs=0.005)
+
+
+@pytest.mark.parametrize("clock", ["virtual", "real"])
+@pytest.mark.parametrize("flaw", ["raises", "empty", "nan"])
+def test_a_concurrent_run_learns_and_asks_the_bad_client_at_most_once_for_a_version(
+    tmp_path: Path, flaw: str, clock: str
+) -> None:
+    # Under the virtual clock, a client without examples fails in no time.
+    tables = {"devices": {"seconds_per_example": 0.1}} if clock == "virtual" else {}
+    keys = {"quorum": 9, "versions": 20, "server_learning_rate": 0.5}
+    finished = run(tmp_path, flaw, clock=clock, tables=tables, strategy="fedbuff", **keys)
+    assert mean_of(finished) == pytest.approx(without("3", 10, rounds=20), abs=0.03)
+    assert 1 <= finished.summary["failures"] <= 20
+
+
+def test_a_resumed_run_gives_the_bytes_of_an_uninterrupted_one(tmp_path: Path) -> None:
+    keys = {**ROUNDS, "deterministic": True, "on_deadline": "extend", "keep_updates": True}
+    (tmp_path / "whole").mkdir()
+    whole = run(tmp_path / "whole", "raises", **keys)
+    run(tmp_path, "raises", versions=2, **keys)
+    resumed = run(tmp_path, "raises", **keys)
+    assert mean_of(resumed) == mean_of(whole)
+    with opened(resumed.folder) as ledger:
+        assert replay(ledger).problem is None
+
+
+SECURE = {"admission": {"norm_factor": 0, "max_examples": 10}}
+
+
+@pytest.mark.parametrize("mode", ["cohort", "concurrent"])
+def test_secure_aggregation_sums_the_other_clients(tmp_path: Path, mode: str) -> None:
+    tables = {**SECURE, "secure_aggregation": {"min_clients": 9}}
+    keys = {**ROUNDS, "mode": mode, "quorum": 10}
+    finished = run(tmp_path, "raises", tables=tables, **keys)
+    assert mean_of(finished) == pytest.approx(without("3", 10), abs=1e-4)
+    assert list(finished.history["closed_by"])[1:] == ["failures"] * 4
+
+
+def test_secure_aggregation_never_sums_fewer_clients_than_it_has_promised(tmp_path: Path) -> None:
+    tables = {**SECURE, "secure_aggregation": {"min_clients": 10}}
+    with pytest.raises(fl.UserError, match=r"10 updates .*min_clients.* Client 3 failed"):
+        run(tmp_path, "raises", tables=tables, **ROUNDS)
+    assert fl.load(tmp_path / "run").summary["versions"] == 0
+
+
+@pytest.mark.parametrize("sampling", [{}, {"sampling": "poisson"}])
+def test_a_bad_client_changes_no_epsilon_and_is_named_beside_it(
+    tmp_path: Path, sampling: dict[str, str]
+) -> None:
+    tables = {"privacy": {"clip_norm": 0.2, "noise_multiplier": 1.0, **sampling}}
+    keys = {**ROUNDS, "tables": tables, "sampling_rate": 0.9 if sampling else 1.0}
+    keys["weighting"] = "uniform"
+    (tmp_path / "healthy").mkdir()
+    healthy = run(tmp_path / "healthy", "none", **keys).summary
+    finished = run(tmp_path, "raises", **keys)
+    mean_of(finished)
+    assert finished.summary["epsilon"] == healthy["epsilon"] > 0
+    assert any("trainings failed" in line for line in finished.summary["privacy"]["caveats"])
