@@ -37,7 +37,8 @@ class Newest:
             return False
         if self.order is not None and offered <= self.order:
             return False
-        self.envelope, self.order = envelope, offered
+        self.envelope = envelope
+        self.order = offered
         return True
 
     def forget(self, envelope: Envelope) -> None:

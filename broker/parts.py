@@ -73,14 +73,19 @@ PART_BYTES = 4 * MIB
 #: If a broker accepts only smaller messages than this, sending fails.
 LEAST_PART_BYTES = 64 * 1024
 #: Time limits for missing parts, in seconds. The docstring above explains them.
-STOOD_STILL_S, FORGOTTEN_S, MISSING_S = 240.0, 600.0, 60.0
+STOOD_STILL_S = 240.0
+FORGOTTEN_S = 600.0
+MISSING_S = 60.0
 
 #: The function of glibc that returns freed memory to the system. Without this function, glibc keeps
 #: the memory of the parts in many pieces.
 _trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 #: Headers of parts and notices.
-NAME, PLACE, SIZE, OFFSET = "parts", "parts_place", "parts_size", "parts_offset"
+NAME = "parts"
+PLACE = "parts_place"
+SIZE = "parts_size"
+OFFSET = "parts_offset"
 PART = "part"
 
 
@@ -97,7 +102,9 @@ class Parts:
     @classmethod
     def of(cls, headers: Mapping[str, int | str]) -> Self | None:
         """Read these headers. Returns None if they are invalid, or if there are no parts."""
-        name, size, offset = headers.get(NAME), headers.get(SIZE), headers.get(OFFSET, 0)
+        name = headers.get(NAME)
+        size = headers.get(SIZE)
+        offset = headers.get(OFFSET, 0)
         if not isinstance(name, str) or not isinstance(size, int) or not isinstance(offset, int):
             return None
         return cls(name, size, offset) if size > 0 and offset >= 0 else None
@@ -122,15 +129,20 @@ class Parts:
 
     def cut(self, whole: Envelope, length: int) -> Iterator[Envelope]:
         """Yields the parts of a message, each of ``length`` bytes except the last."""
-        place, missing, part = 0, length, list[memoryview]()
+        place = 0
+        missing = length
+        part: list[memoryview] = []
         for piece in whole.pieces():
             view = memoryview(piece)
             while len(view):
                 part.append(view[:missing])
-                view, missing = view[missing:], missing - len(part[-1])
+                view = view[missing:]
+                missing -= len(part[-1])
                 if not missing:
                     yield self._part(place, b"".join(part))
-                    place, missing, part = place + length, length, []
+                    place += length
+                    missing = length
+                    part = []
         if part:
             yield self._part(place, b"".join(part))
 
@@ -150,8 +162,8 @@ class Parts:
 
 def joined(notice: Envelope, body: Buffer) -> Envelope:
     """Returns the whole message: the notice's headers with the body from all parts."""
-    own = {k: v for k, v in notice.headers.items() if k not in (NAME, SIZE, OFFSET)}
-    return dataclasses.replace(notice, content=body, headers=own)
+    headers = {k: v for k, v in notice.headers.items() if k not in (NAME, SIZE, OFFSET)}
+    return dataclasses.replace(notice, content=body, headers=headers)
 
 
 class InMemory:
@@ -181,7 +193,8 @@ class InFile:
     """
 
     def __init__(self, size: int, folder: Path) -> None:
-        self._size, self._folder = size, folder
+        self._size = size
+        self._folder = folder
         with self._said():
             self._file = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115
             self._file.truncate(size)
@@ -192,7 +205,8 @@ class InFile:
         with self._said():
             while len(view):
                 written = os.pwrite(self._file.fileno(), view, place)
-                place, view = place + written, view[written:]
+                view = view[written:]
+                place += written
 
     def take(self) -> memoryview:
         """Returns the whole body, read-only. The system reads the body from the file as needed,
@@ -235,7 +249,8 @@ class ReceivedParts:
 
     def add(self, part: Envelope) -> None:
         """Store a part, unless it is already stored or does not fit. Raises: CannotKeep."""
-        place, length = part.headers.get(PLACE), part.size
+        place = part.headers.get(PLACE)
+        length = part.size
         if not isinstance(place, int) or place in self._lengths or not length:
             return
         if 0 <= place <= self.parts.size - length and self.parts.size <= MAX_BODY_BYTES:

@@ -62,10 +62,10 @@ class RecordedSpan(Span):
         """Record the wait in a queue as a child span. The wait is never negative, even if the
         clocks of the sender and the receiver differ.
         """
-        sent = headers.get(SENT_US)
-        if not isinstance(sent, int) or abs(until_ns - sent * 1000) > _LONGEST_WAIT_NS:
+        sent_us = headers.get(SENT_US)
+        if not isinstance(sent_us, int) or abs(until_ns - sent_us * 1000) > _LONGEST_WAIT_NS:
             return
-        waited = self.start("wait in queue", min(sent * 1000, until_ns), queue=queue)
+        waited = self.start("wait in queue", min(sent_us * 1000, until_ns), queue=queue)
         waited._span.end(until_ns)
 
     def headers(self) -> dict[str, int | str]:
@@ -128,13 +128,15 @@ class _FirstTrouble(logging.Handler):
 @contextmanager
 def recording(service: str, instance: str) -> Iterator[Tracing]:
     """Inside this context, spans go to the collector that is set in OpenTelemetry's variables."""
-    theirs, trouble = logging.getLogger("opentelemetry"), _FirstTrouble()
-    before, theirs.propagate = theirs.propagate, False
-    theirs.addHandler(trouble)
+    logger = logging.getLogger("opentelemetry")
+    trouble = _FirstTrouble()
+    propagated = logger.propagate
+    logger.propagate = False
+    logger.addHandler(trouble)
 
     def restore() -> None:
-        theirs.removeHandler(trouble)
-        theirs.propagate = before
+        logger.removeHandler(trouble)
+        logger.propagate = propagated
 
     try:
         provider = TracerProvider(resource=_resource(service, instance), shutdown_on_exit=False)
@@ -158,11 +160,11 @@ def recording(service: str, instance: str) -> Iterator[Tracing]:
 
 def _resource(service: str, instance: str) -> Resource:
     """Returns the name of the traced service. OpenTelemetry's variables take precedence."""
-    about = {"service.version": version("fluffle"), "service.instance.id": instance}
-    found = Resource.create(about)
-    if str(found.attributes[SERVICE_NAME]).startswith("unknown_service"):
-        return found.merge(Resource({SERVICE_NAME: service}))
-    return found
+    attributes = {"service.version": version("fluffle"), "service.instance.id": instance}
+    resource = Resource.create(attributes)
+    if str(resource.attributes[SERVICE_NAME]).startswith("unknown_service"):
+        return resource.merge(Resource({SERVICE_NAME: service}))
+    return resource
 
 
 def _ours(attributes: Mapping[str, str | int]) -> dict[str, str | int]:

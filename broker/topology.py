@@ -54,7 +54,10 @@ LEDGER_MAX_BYTES = 4 * 1024 * MIB
 MODEL_PARTS_MAX_BYTES = 4 * 1024 * MIB
 
 #: Routing keys. If a queue has no other key, its key is the last part of its name.
-UPDATES, EVENTS, REJECTED, STORE = "updates", "events", "rejected", "latest-model"
+UPDATES = "updates"
+EVENTS = "events"
+REJECTED = "rejected"
+STORE = "latest-model"
 
 #: An exchange and a routing key: where messages are published.
 Route = tuple[str, str]

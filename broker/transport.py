@@ -89,10 +89,10 @@ class Envelope:
         """Returns the global model; None if the body does not match the headers."""
         try:
             model = self.message()
-            told = order(self.headers)
+            announced_order = order(self.headers)
         except (DecodeError, KeyError, TypeError):
             return None
-        if isinstance(model, GlobalModel) and told == order(model.headers()):
+        if isinstance(model, GlobalModel) and announced_order == order(model.headers()):
             return model
         return None
 

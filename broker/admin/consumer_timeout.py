@@ -42,23 +42,27 @@ def too_short(experiment: Experiment, version: str) -> str | None:
     version: the server's version, such as "3.10.8". If the text is not a version, a new server is
     assumed.
     """
-    turn, hold = _turn_s(experiment), experiment.aggregation.hold_s
-    allowed = TURN_TIMEOUT_S if _version(version) >= _OF_QUEUES else DEFAULT_S
-    if turn > allowed:
-        key, held = "participation.assignment_deadline_s", turn
-        what = (
+    turn_s = _turn_s(experiment)
+    hold_s = experiment.aggregation.hold_s
+    allowed_s = TURN_TIMEOUT_S if _version(version) >= _OF_QUEUES else DEFAULT_S
+    if turn_s > allowed_s:
+        key = "participation.assignment_deadline_s"
+        unacked_s = turn_s
+        consequence = (
             "If a training takes longer, the broker gives the turn to another worker, which "
             "repeats it"
         )
-    elif hold > DEFAULT_S:
-        key, held, allowed = "aggregation.hold_s", hold, DEFAULT_S
-        what = "After this time, the broker delivers the updates again"
+    elif hold_s > DEFAULT_S:
+        key = "aggregation.hold_s"
+        unacked_s = hold_s
+        allowed_s = DEFAULT_S
+        consequence = "After this time, the broker delivers the updates again"
     else:
         return None
     return (
-        f"{key} is {held:g} s, but by default RabbitMQ {version} waits only {allowed:g} s for the "
-        f"ack of a message. {what}. To allow more time, set consumer_timeout = "
-        f"{setting(needed_s(experiment))} in rabbitmq.conf"
+        f"{key} is {unacked_s:g} s, but by default RabbitMQ {version} waits only "
+        f"{allowed_s:g} s for the ack of a message. {consequence}. To allow more time, set "
+        f"consumer_timeout = {setting(needed_s(experiment))} in rabbitmq.conf"
     )
 
 
@@ -74,5 +78,5 @@ def _turn_s(experiment: Experiment) -> float:
 
 
 def _version(text: str) -> tuple[int, ...]:
-    found = re.match(r"(\d+)\.(\d+)", text)
-    return (int(found[1]), int(found[2])) if found else _OF_QUEUES
+    match = re.match(r"(\d+)\.(\d+)", text)
+    return (int(match[1]), int(match[2])) if match else _OF_QUEUES

@@ -100,34 +100,36 @@ def dangers(management: Management, federation: str, vhost: str) -> list[str]:
 
     Raises: AccessRefused, BrokerUnreachable, UserError.
     """
-    names, place = Topology(federation), quote(vhost, safe="")
+    names = Topology(federation)
+    place = quote(vhost, safe="")
     overview = management.read("overview") or {}
     release = ".".join(str(overview.get("rabbitmq_version", "")).split(".")[:2])
     nodes = management.read("nodes") or []
-    found = [*old_cluster(release, len(nodes)), *_alarms(nodes)]
-    found += _flags(management.read("feature-flags") or [])
-    policies, machines = Policies(management, place), dict[str, int]()
+    warnings = [*old_cluster(release, len(nodes)), *_alarms(nodes)]
+    warnings += _flags(management.read("feature-flags") or [])
+    policies = Policies(management, place)
+    machines: dict[str, int] = {}
     for queue in (*names.shared, names.parts, names.model_parts):
-        seen = _settled(management, f"queues/{place}/{queue.name}")
+        state = _settled(management, f"queues/{place}/{queue.name}")
         rules = _rules(names, queue.name)
-        if seen is None:  # this queue does not exist until an aggregator leads
-            found += _policies(queue.name, policies.on_queue(queue), rules)
+        if state is None:  # this queue does not exist until an aggregator leads
+            warnings += _policies(queue.name, policies.on_queue(queue), rules)
             continue
-        found += _policies(queue.name, seen, rules)
-        found += _replicas(queue.name, seen, len(nodes))
+        warnings += _policies(queue.name, state, rules)
+        warnings += _replicas(queue.name, state, len(nodes))
         for member in _replica_status(management, f"{place}/{queue.name}"):
             version = member.get("Machine Version")
             if isinstance(version, int):
                 machines[f"{queue.name} on {member.get('Node Name')}"] = version
-    found += old_machines(machines, release)
+    warnings += old_machines(machines, release)
     for exchange in names.exchanges:
         policy = policies.on_exchange(exchange)
         if "alternate-exchange" in policy.get("definition", {}):
-            found.append(
+            warnings.append(
                 f"policy {policy['name']} gives {exchange} an alternate exchange: messages that no "
                 "queue receives go there, and Fluffle counts them as sent"
             )
-    return found
+    return warnings
 
 
 def _settled(management: Management, queue: str) -> dict[str, Any] | None:
@@ -136,18 +138,18 @@ def _settled(management: Management, queue: str) -> dict[str, Any] | None:
     For a new queue, the API lists the replicas at once. But it takes a few seconds until the API
     shows which of them work.
     """
-    seen: dict[str, Any] | None = None
+    state: dict[str, Any] | None = None
     for _ in range(_LOOKS):
-        seen = management.read(queue)
-        if seen is None or not _missing(seen):
+        state = management.read(queue)
+        if state is None or not _missing(state):
             break
         time.sleep(1)
-    return seen
+    return state
 
 
-def _missing(seen: Mapping[str, Any]) -> list[str]:
+def _missing(state: Mapping[str, Any]) -> list[str]:
     """Returns the nodes whose replica does not work."""
-    return sorted({*(seen.get("members") or [])} - {*(seen.get("online") or [])})
+    return sorted({*(state.get("members") or [])} - {*(state.get("online") or [])})
 
 
 def _replica_status(management: Management, queue: str) -> list[dict[str, Any]]:
@@ -177,9 +179,10 @@ def _rules(names: Topology, queue: str) -> dict[str, _Rule]:
 
 def _alarms(nodes: list[dict[str, Any]]) -> Iterator[str]:
     for node in nodes:
-        for alarm, what in (("mem_alarm", "memory"), ("disk_free_alarm", "disk")):
+        for alarm, resource in (("mem_alarm", "memory"), ("disk_free_alarm", "disk")):
             if node.get(alarm):
-                yield f"{node.get('name')} has no {what} left, so the broker accepts no messages"
+                name = node.get("name")
+                yield f"{name} has no {resource} left, so the broker accepts no messages"
 
 
 def _flags(flags: list[dict[str, Any]]) -> Iterator[str]:
@@ -195,20 +198,21 @@ def _flags(flags: list[dict[str, Any]]) -> Iterator[str]:
         )
 
 
-def _policies(queue: str, seen: Mapping[str, Any], rules: Mapping[str, _Rule]) -> Iterator[str]:
-    effective = seen.get("effective_policy_definition") or {}
-    named = " and ".join(str(seen[k]) for k in ("policy", "operator_policy") if seen.get(k))
+def _policies(queue: str, state: Mapping[str, Any], rules: Mapping[str, _Rule]) -> Iterator[str]:
+    effective = state.get("effective_policy_definition") or {}
+    named = " and ".join(str(state[k]) for k in ("policy", "operator_policy") if state.get(k))
     for key, value in effective.items() if isinstance(effective, dict) else ():
         if key in rules and (why := rules[key](value)) is not None:
             yield f"policy {named} sets {key} = {value} on {queue}: {why}"
 
 
-def _replicas(queue: str, seen: Mapping[str, Any], nodes: int) -> Iterator[str]:
-    members, missing = seen.get("members") or [], _missing(seen)
-    wanted = min(3, nodes)
-    if members and len(members) < wanted:
+def _replicas(queue: str, state: Mapping[str, Any], nodes: int) -> Iterator[str]:
+    members = state.get("members") or []
+    missing = _missing(state)
+    copies = min(3, nodes)
+    if members and len(members) < copies:
         yield (
-            f"{queue} has only {len(members)} of {wanted} copies. If the nodes with these copies "
+            f"{queue} has only {len(members)} of {copies} copies. If the nodes with these copies "
             "fail, the queue is lost: run rabbitmq-queues grow NODE all, or for streams "
             "rabbitmq-streams add_replica"
         )

@@ -36,30 +36,33 @@ class Policy:
 
 def policies_of(federations: Sequence[str]) -> list[Policy]:
     """Returns the limits of queues that workers and sites may declare themselves."""
-    found = []
+    policies = []
     for federation in federations:
         name = re.escape(federation)
         mailboxes = rf"^{name}\.worker\..*$"
         # A mailbox holds one model. The policy also limits queues that a user declares with other
         # arguments. Unused queues are deleted.
-        one = {"max-length": 1, "expires": 600_000}
+        one_model = {"max-length": 1, "expires": 600_000}
         # RabbitMQ does not apply a policy to a stream if the policy has a key that streams lack. So
         # streams have their own policy, with a lower priority. A stream always keeps its last
         # segment, and the user who declares a stream could choose a very large segment size. Only
         # an ordinary policy can limit this size, and sites may not make policies.
-        short: dict[str, int | str] = {"stream-max-segment-size-bytes": 4 * MIB, "max-age": "1m"}
+        short_stream: dict[str, int | str] = {
+            "stream-max-segment-size-bytes": 4 * MIB,
+            "max-age": "1m",
+        }
         # An event has a hundred bytes. The limit keeps longer messages from filling the disk.
-        few = {"max-length-bytes": 16 * MIB}
+        few_bytes = {"max-length-bytes": 16 * MIB}
         # Copies of rejected messages expire. Messages that the broker dead-letters do not.
-        week = {"message-ttl": int(REJECTED_TTL_S * 1000)}
-        found += [
-            Policy(f"{federation}-mailboxes", mailboxes, one, priority=1),
-            Policy(f"{federation}-streams", mailboxes, few),
-            Policy(f"{federation}-streams", mailboxes, short, kind="policy"),
-            Policy(f"{federation}-events", rf"^{name}\.events$", few),
-            Policy(f"{federation}-rejected", rf"^{name}\.updates\.rejected$", week),
+        one_week = {"message-ttl": int(REJECTED_TTL_S * 1000)}
+        policies += [
+            Policy(f"{federation}-mailboxes", mailboxes, one_model, priority=1),
+            Policy(f"{federation}-streams", mailboxes, few_bytes),
+            Policy(f"{federation}-streams", mailboxes, short_stream, kind="policy"),
+            Policy(f"{federation}-events", rf"^{name}\.events$", few_bytes),
+            Policy(f"{federation}-rejected", rf"^{name}\.updates\.rejected$", one_week),
         ]
-    return found
+    return policies
 
 
 def definitions_of(
@@ -81,8 +84,9 @@ def definitions_of(
     objects if only the broker's operators may declare queues.
     """
     tables: dict[str, Any] = {}
-    for one in federations if declared else ():
-        for kind, entries in declared_topology(Topology(one), vhost, "helper" in rights).items():
+    for federation in federations if declared else ():
+        topology = declared_topology(Topology(federation), vhost, "helper" in rights)
+        for kind, entries in topology.items():
             tables.setdefault(kind, []).extend(entries)
     return tables | {
         "vhosts": [{"name": vhost}],
@@ -97,7 +101,8 @@ def definitions_of(
             for name in rights
         ],
         "permissions": [
-            {"user": name, "vhost": vhost, **asdict(their)} for name, their in rights.items()
+            {"user": name, "vhost": vhost, **asdict(user_rights)}
+            for name, user_rights in rights.items()
         ],
         "policies": [
             {"vhost": vhost, "name": policy.name, **_value(policy)}
@@ -127,33 +132,45 @@ def declared_topology(names: Topology, vhost: str, helper: bool = False) -> dict
     helper: include the queues between an aggregator and the helper of secure aggregation.
     """
     # These queues are useful, but not necessary for runs with small models.
-    useful = names.status, names.ledger, names.parts, names.model_parts
-    more = (*useful, *((names.unmask, names.masks) if helper else ()))
-    exchanges = {**names.exchanges, **({names.helper: "direct"} if helper else {})}
+    optional = [names.status, names.ledger, names.parts, names.model_parts]
+    exchanges = dict(names.exchanges)
+    if helper:
+        optional += [names.unmask, names.masks]
+        exchanges[names.helper] = "direct"
+    optional_bindings = [(queue.exchange, queue.name, queue.key) for queue in optional]
     return {
         "exchanges": [
             {
-                **{"name": name, "vhost": vhost, "type": kind, "durable": True},
-                **{"auto_delete": False, "internal": False, "arguments": {}},
+                "name": name,
+                "vhost": vhost,
+                "type": kind,
+                "durable": True,
+                "auto_delete": False,
+                "internal": False,
+                "arguments": {},
             }
             for name, kind in exchanges.items()
         ],
         "queues": [
             {
-                **{"name": queue.name, "vhost": vhost, "durable": True, "auto_delete": False},
+                "name": queue.name,
+                "vhost": vhost,
+                "durable": True,
+                "auto_delete": False,
                 "arguments": dict(queue.arguments),
             }
-            for queue in (*names.shared, *more)
+            for queue in (*names.shared, *optional)
         ],
         "bindings": [
             {
-                **{"source": exchange, "vhost": vhost, "destination": queue},
-                **{"destination_type": "queue", "routing_key": key, "arguments": {}},
+                "source": exchange,
+                "vhost": vhost,
+                "destination": queue,
+                "destination_type": "queue",
+                "routing_key": key,
+                "arguments": {},
             }
-            for exchange, queue, key in (
-                *names.bindings,
-                *((q.exchange, q.name, q.key) for q in more),
-            )
+            for exchange, queue, key in (*names.bindings, *optional_bindings)
         ],
     }
 

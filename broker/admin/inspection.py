@@ -25,10 +25,13 @@ from fluffle.schemas.run_status import RunStatus, glimpse_of
 NEWER = "models newer than this one"
 #: Time limits in seconds for reading the end of a stream: for the first model, for each further
 #: model, and for all models together. A busy run adds models without end.
-_FIRST_S, _NEXT_S, _ALL_S = 2.0, 0.25, 3.0
+_FIRST_S = 2.0
+_NEXT_S = 0.25
+_ALL_S = 3.0
 #: RabbitMQ answers "no consumers" for a quorum queue that does not answer within 0.25 s. So Fluffle
 #: asks several times before it reports that a queue has no consumers.
-_LOOKS, _LOOK_AGAIN_S = 4, 0.4
+_LOOKS = 4
+_LOOK_AGAIN_S = 0.4
 
 
 @dataclass
@@ -67,10 +70,11 @@ def last_glimpse(url: str, federation: str = "fluffle") -> RunStatus | None:
 
     Raises: UserError if the URL is invalid; BrokerUnreachable; AccessRefused.
     """
-    names, seen = Topology(federation), list[RunStatus | None]()
+    names = Topology(federation)
+    statuses: list[RunStatus | None] = []
     with open_session(url, names, "status") as session:
-        _read_end(session, names.status.name, lambda _, body: seen.append(glimpse_of(body)))
-    return next((one for one in reversed(seen) if one is not None), None)
+        _read_end(session, names.status.name, lambda _, body: statuses.append(glimpse_of(body)))
+    return next((status for status in reversed(statuses) if status is not None), None)
 
 
 def _ask(
@@ -115,7 +119,7 @@ def _is_led(session: Session, queue: str, view: FederationView) -> bool | None:
 def _newest(session: Session, stream: str, view: FederationView) -> Envelope | None:
     """Returns the newest model that arrived in time."""
     newest = Newest()
-    refusal, waiting, more = _read_end(
+    refusal, waiting, keeps_growing = _read_end(
         session, stream, lambda properties, body: newest.offer(envelopes.envelope(properties, body))
     )
     if newest.envelope is None:
@@ -123,7 +127,7 @@ def _newest(session: Session, stream: str, view: FederationView) -> Envelope | N
             refusal = f"no model came within {_FIRST_S:.0f} s"
         if refusal is not None:
             view.unseen.append(f"the newest model ({refusal})")
-    elif more or refusal is not None:
+    elif keeps_growing or refusal is not None:
         view.unseen.append(f"{NEWER} ({refusal or 'new ones keep arriving'})")
     return newest.envelope
 
@@ -135,7 +139,8 @@ def _read_end(
 
     Returns the broker's refusal, the stream's length, and whether new messages keep arriving.
     """
-    waiting, more = 0, False
+    waiting = 0
+    keeps_growing = False
 
     def read(channel: BlockingChannel) -> None:
         nonlocal waiting
@@ -146,16 +151,16 @@ def _read_end(
         def on_message(
             _: object, method: Basic.Deliver, properties: BasicProperties, body: bytes
         ) -> None:
-            nonlocal until, more
+            nonlocal until, keeps_growing
             see(properties, body)
             channel.basic_ack(method.delivery_tag)
             until = time.monotonic() + _NEXT_S
-            more = until > began + _ALL_S
+            keeps_growing = until > began + _ALL_S
 
         channel.basic_qos(prefetch_count=1)
         channel.basic_consume(stream, on_message, arguments={"x-stream-offset": "last"})
-        while not more and (left := until - time.monotonic()) > 0:
-            session.connection.process_data_events(time_limit=left)
+        while not keeps_growing and (left_s := until - time.monotonic()) > 0:
+            session.connection.process_data_events(time_limit=left_s)
 
     refusal = _ask(session, read, last=True)
-    return refusal, waiting, more
+    return refusal, waiting, keeps_growing

@@ -34,19 +34,21 @@ class Management:
         """
         try:
             parts = urlsplit(url)
-            host, port, user = parts.hostname, parts.port, unquote(parts.username or "")
+            host = parts.hostname
+            port = parts.port
+            user = unquote(parts.username or "")
         except ValueError:
             host = port = None
             user = ""
         if not host or parts.scheme not in ("http", "https") or not user:
             raise UserError("--api must be like https://USER@HOST:15671 or http://USER@HOST:15672")
         try:
-            word = password.read_text(encoding="utf-8").rstrip("\r\n") if password else None
+            secret = password.read_text(encoding="utf-8").rstrip("\r\n") if password else None
             context = ssl.create_default_context(cafile=ca)
         except (OSError, UnicodeDecodeError, ssl.SSLError) as error:
             raise UserError(f"cannot read {password or ca}: {error}") from None
-        word = unquote(parts.password) if parts.password is not None else word
-        if word is None:
+        secret = unquote(parts.password) if parts.password is not None else secret
+        if secret is None:
             raise UserError(
                 f"there is no password for the user {user!r}: add --api-password-file FILE, which "
                 "names a file with the password"
@@ -55,7 +57,7 @@ class Management:
         self.where = f"{bracketed}:{port}" if port else bracketed
         self._base = f"{parts.scheme}://{self.where}{parts.path.rstrip('/')}/api"
         self._user = user
-        login = base64.b64encode(f"{user}:{word}".encode()).decode()
+        login = base64.b64encode(f"{user}:{secret}".encode()).decode()
         self._headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
         self._open = build_opener(ProxyHandler({}), HTTPSHandler(context=context)).open
 
@@ -97,10 +99,10 @@ class Management:
                     f"the management API at {self.where} refused the user {self._user!r}: check "
                     "the name and the password, and that the user has the tag administrator"
                 ) from None
-            said = printable(error.read(500).decode(errors="replace"), 300)
+            detail = printable(error.read(500).decode(errors="replace"), 300)
             raise UserError(
                 f"the management API at {self.where} answered {error.code} to {method} "
-                f"{path.partition('/')[0]}: {said}"
+                f"{path.partition('/')[0]}: {detail}"
             ) from None
         except (URLError, OSError) as error:
             why = getattr(error, "reason", error)

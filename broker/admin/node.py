@@ -62,12 +62,14 @@ kill -KILL 0
 def find_server() -> Path:
     """Returns the folder of RabbitMQ's scripts. Raises: UserError if no server is installed."""
     on_path = shutil.which("rabbitmq-server")
-    given = os.environ.get(SCRIPTS)
-    for folder in [given] if given else (*_SCRIPTS, os.path.dirname(on_path or "/")):
+    chosen_folder = os.environ.get(SCRIPTS)
+    usual_folders = [*_SCRIPTS, os.path.dirname(on_path or "/")]
+    folders = [chosen_folder] if chosen_folder else usual_folders
+    for folder in folders:
         if os.access(os.path.join(folder, "rabbitmq-server"), os.X_OK):
             return Path(folder)
-    if given:
-        raise UserError(f"{SCRIPTS} is {given}, but this folder has no rabbitmq-server")
+    if chosen_folder:
+        raise UserError(f"{SCRIPTS} is {chosen_folder}, but this folder has no rabbitmq-server")
     raise UserError(
         "no RabbitMQ server is installed on this machine: install one (Debian and Ubuntu: "
         "apt-get install rabbitmq-server; macOS: brew install rabbitmq), or give the URL of a "
@@ -128,7 +130,9 @@ class Node:
         lines |= {"default_user": USER, "default_pass": self._password}
         conf = "".join(f"{key} = {value}\n" for key, value in lines.items())
         _write(self.folder / "rabbitmq.conf", conf)
-        enabled = [*plugins, *(["rabbitmq_management"] if management else [])]
+        enabled = list(plugins)
+        if management:
+            enabled.append("rabbitmq_management")
         (self.folder / "enabled_plugins").write_text(f"[{','.join(enabled)}].\n")
         (self.folder / "rabbitmq-env.conf").write_text("")
 
@@ -184,7 +188,8 @@ class Node:
     def kill(self) -> None:
         """Kill the server, as suddenly as a loss of power. ``start`` continues with its data."""
         self.signal(signal.SIGKILL)
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return
         process.wait()
@@ -249,8 +254,8 @@ class Node:
         self._has_guest = False
 
     def _why_not(self, log: Path) -> str:
-        said = log.read_text(errors="replace") if log.exists() else ""
-        if "required feature flag" in said:
+        log_text = log.read_text(errors="replace") if log.exists() else ""
+        if "required feature flag" in log_text:
             return (
                 "the private RabbitMQ did not start, because an older release of RabbitMQ wrote "
                 f"the data in {self.folder}. Use the older release again, or delete the folder. "

@@ -29,15 +29,22 @@ def united(all_of: Sequence[Rights]) -> Rights:
     """Returns rights that include all these rights. A user with several roles needs such combined
     rights, because RabbitMQ stores only one set of rights for each user and virtual host.
     """
-    return Rights(
-        *("|".join(dict.fromkeys(one)) for one in zip(*map(astuple, all_of), strict=True))
-    )
+    patterns_by_right = zip(*map(astuple, all_of), strict=True)
+    return Rights(*("|".join(dict.fromkeys(patterns)) for patterns in patterns_by_right))
 
 
 #: Names that an aggregator publishes to, declares and binds.
 _SHARED = (
-    *("global-model", "latest-model", "assign", "assignments", "updates", "events"),
-    *("dead-letter", "updates.rejected", "updates.parts", "model-parts"),
+    "global-model",
+    "latest-model",
+    "assign",
+    "assignments",
+    "updates",
+    "events",
+    "dead-letter",
+    "updates.rejected",
+    "updates.parts",
+    "model-parts",
 )
 #: Streams for status displays, and for the other hosts of a replicated run.
 _STREAMS = ("status", "ledger")
@@ -52,11 +59,12 @@ def of_aggregator(names: Topology, helper: bool = False) -> Rights:
     helper: also send requests to the helper, and read its answers.
     """
     reads = [name for name in _SHARED if name != "updates.rejected"]
-    more = ("helper", "unmask", "masks") if helper else ()
+    of_helper = ("helper", "unmask", "masks") if helper else ()
+    reads_of_helper = [name for name in of_helper if name != "unmask"]
     return Rights(
-        _any(names, *_SHARED, *_STREAMS, "submit", "aggregator", *more),
-        _any(names, *_SHARED, *_STREAMS, "aggregator", *more),
-        _any(names, *reads, *_STREAMS, "submit", "aggregator", *(m for m in more if m != "unmask")),
+        _any(names, *_SHARED, *_STREAMS, "submit", "aggregator", *of_helper),
+        _any(names, *_SHARED, *_STREAMS, "aggregator", *of_helper),
+        _any(names, *reads, *_STREAMS, "submit", "aggregator", *reads_of_helper),
     )
 
 
@@ -75,15 +83,25 @@ def of_aggregator_of_declared(names: Topology, helper: bool = False) -> Rights:
 
     helper: as for ``of_aggregator``.
     """
-    writes = "global-model", "assign", "dead-letter", "updates.rejected", "aggregator"
-    reads = (
-        *("latest-model", "assignments", "updates", "events", "submit", "aggregator"),
-        *("updates.parts", "model-parts", *_STREAMS),
-    )
+    writes = ["global-model", "assign", "dead-letter", "updates.rejected", "aggregator"]
+    reads = [
+        "latest-model",
+        "assignments",
+        "updates",
+        "events",
+        "submit",
+        "aggregator",
+        "updates.parts",
+        "model-parts",
+        *_STREAMS,
+    ]
+    if helper:
+        writes.append("helper")
+        reads.append("masks")
     return Rights(
         _any(names, "aggregator"),
-        _any(names, *writes, *(("helper",) if helper else ())),
-        _any(names, *reads, *(("masks",) if helper else ())),
+        _any(names, *writes),
+        _any(names, *reads),
     )
 
 
@@ -124,11 +142,11 @@ def of_admin() -> Rights:
 
 def _worker(names: Topology, mailboxes: str, *more: str) -> Rights:
     federation = _literal(names.federation)
-    mine = rf"worker\.{mailboxes}"
-    reads = "|".join([mine, "latest-model", "model-parts", "global-model", *more])
+    own_mailboxes = rf"worker\.{mailboxes}"
+    reads = "|".join([own_mailboxes, "latest-model", "model-parts", "global-model", *more])
     return Rights(
-        rf"^{federation}\.{mine}$",
-        rf"^{federation}\.({mine}|submit)$",
+        rf"^{federation}\.{own_mailboxes}$",
+        rf"^{federation}\.({own_mailboxes}|submit)$",
         rf"^{federation}\.({reads})$",
     )
 

@@ -20,17 +20,31 @@ from fluffle.broker.topology import Queue
 Policy = Mapping[str, Any]
 
 _OF_CLASSIC = (
-    *("max-priority", "queue-mode", "queue-master-locator", "ha-mode", "ha-params"),
-    *("ha-sync-mode", "ha-promote-on-shutdown", "ha-promote-on-failure"),
+    "max-priority",
+    "queue-mode",
+    "queue-master-locator",
+    "ha-mode",
+    "ha-params",
+    "ha-sync-mode",
+    "ha-promote-on-shutdown",
+    "ha-promote-on-failure",
 )
 #: For each type of queue, the policy keys that it does not support.
 _LACKS = {
     "quorum": {*_OF_CLASSIC, "max-age", "stream-max-segment-size-bytes", "initial-cluster-size"},
     "stream": {
         *_OF_CLASSIC,
-        *("expires", "message-ttl", "max-length", "max-in-memory-length", "max-in-memory-bytes"),
-        *("overflow", "delivery-limit", "dead-letter-exchange", "dead-letter-routing-key"),
-        *("dead-letter-strategy", "target-group-size"),
+        "expires",
+        "message-ttl",
+        "max-length",
+        "max-in-memory-length",
+        "max-in-memory-bytes",
+        "overflow",
+        "delivery-limit",
+        "dead-letter-exchange",
+        "dead-letter-routing-key",
+        "dead-letter-strategy",
+        "target-group-size",
     },
 }
 
@@ -51,14 +65,14 @@ class Policies:
         """Returns the policies of this queue, in the form of RabbitMQ's API for queues."""
         kind = str(queue.arguments["x-queue-type"])
         kinds = {"queues", "streams" if kind == "stream" else f"{kind}_queues"}
-        own = _first(self._own, queue.name, kinds, _LACKS[kind])
+        ordinary = _first(self._own, queue.name, kinds, _LACKS[kind])
         operators = _first(self._operators, queue.name, kinds, _LACKS[kind])
-        effective = dict(own.get("definition", {}))
+        effective = dict(ordinary.get("definition", {}))
         for key, value in operators.get("definition", {}).items():
-            both = isinstance(value, int) and isinstance(effective.get(key), int)
-            effective[key] = min(value, effective[key]) if both else value
+            both_are_limits = isinstance(value, int) and isinstance(effective.get(key), int)
+            effective[key] = min(value, effective[key]) if both_are_limits else value
         return {
-            "policy": own.get("name"),
+            "policy": ordinary.get("name"),
             "operator_policy": operators.get("name"),
             "effective_policy_definition": effective,
         }

@@ -53,8 +53,8 @@ def probe(url: str, federation: str = "fluffle", size: int = 0) -> Probe:
     """
     names = Topology(federation)
     with open_session(url, names, "doctor") as session:
-        seen = _look(session, names)
-        return _try_size(session, names, seen, size) if size else seen
+        findings = _look(session, names)
+        return _try_size(session, names, findings, size) if size else findings
 
 
 def _try_size(session: Session, names: Topology, seen: Probe, size: int) -> Probe:
@@ -79,12 +79,14 @@ def _limit_in(refusal: str | None) -> int | None:
 
 
 def _look(session: Session, names: Topology) -> Probe:
-    ask, user = session.ask, session.user
+    ask = session.ask
+    user = session.user
     depths: list[int] = []
     # RabbitMQ 4.3 hides queues from users without any permission on them. To such a user, there
     # seems to be no federation.
-    seen = [ask(count(names.updates.name, depths)), *(ask(_exists(x)) for x in names.exchanges)]
-    exists = None in seen
+    refusals = [ask(count(names.updates.name, depths))]
+    refusals += [ask(_exists(exchange)) for exchange in names.exchanges]
+    exists = None in refusals
     submits = exists and ask(_publish(names.submit, b"")) is None
     mailboxes = (names.mailbox(name) for name in (user, "worker-doctor", "evaluator-doctor"))
     receives = any(ask(_declare(mailbox)) is None for mailbox in mailboxes)
@@ -98,7 +100,8 @@ def _look(session: Session, names: Topology) -> Probe:
         # Test the permission by deleting an exchange that does not exist. The broker allows this
         # only to a user who may also make the exchange.
         leads = ask(lambda c: c.exchange_delete(names.dead_letter, if_unused=True)) is None
-    largest, takes_large = None, False
+    largest = None
+    takes_large = False
     if exists and (submits or leads):
         large = _publish(names.submit if submits else names.assign, bytes(COMMON_LIMIT + 1))
         refusal = ask(large)

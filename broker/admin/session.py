@@ -69,7 +69,8 @@ class Session:
                 action(channel)
             except ChannelClosedByBroker as error:
                 return str(error.reply_text)
-            with suppress(*(ConnectionClosedByBroker,) if last else ()):
+            harmless = [ConnectionClosedByBroker] if last else []
+            with suppress(*harmless):
                 channel.close()
         return None
 

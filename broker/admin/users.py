@@ -49,26 +49,26 @@ def beside_others(
     users = []
     for user in definitions["users"]:
         name = user["name"]
-        there = management.read(f"users/{quote(name, safe='')}")
-        if there is None:
+        existing = management.read(f"users/{quote(name, safe='')}")
+        if existing is None:
             users.append(user)
             continue
         keys = ["tags"] if name in redraw else ["tags", "password_hash", "hashing_algorithm"]
-        if name not in redraw and not _is_password(passwords[name], there):
+        if name not in redraw and not _is_password(passwords[name], existing):
             raise UserError(name_exists(name, certificate=not passwords[name]))
-        users.append({**user, **{key: there[key] for key in keys}})
+        users.append({**user, **{key: existing[key] for key in keys}})
     return {**definitions, "users": users}
 
 
-def _is_password(word: str, user: Mapping[str, Any]) -> bool:
+def _is_password(password: str, user: Mapping[str, Any]) -> bool:
     """Returns whether a user has this password. The empty password matches a user without a
     password.
 
     RabbitMQ stores four bytes of salt, and then the hash of salt and password
     (https://www.rabbitmq.com/docs/passwords).
     """
-    kept = base64.b64decode(user["password_hash"])
-    if not word or not kept:
-        return not word and not kept
+    salt_and_hash = base64.b64decode(user["password_hash"])
+    if not password or not salt_and_hash:
+        return not password and not salt_and_hash
     kind = user["hashing_algorithm"].removeprefix("rabbit_password_hashing_")
-    return hashlib.new(kind, kept[:4] + word.encode()).digest() == kept[4:]
+    return hashlib.new(kind, salt_and_hash[:4] + password.encode()).digest() == salt_and_hash[4:]

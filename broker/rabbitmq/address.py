@@ -41,12 +41,25 @@ from fluffle.broker.rabbitmq.proxy import Proxy, ProxyParameters
 from fluffle.broker.rabbitmq.token import token_of
 
 _TLS = (
-    *("cacertfile", "certfile", "keyfile", "password", "server_name_indication"),
-    *("verify", "fail_if_no_peer_cert"),
+    "cacertfile",
+    "certfile",
+    "keyfile",
+    "password",
+    "server_name_indication",
+    "verify",
+    "fail_if_no_peer_cert",
 )
 _OF_PIKA = (
-    *("heartbeat", "channel_max", "frame_max", "locale", "connection_attempts", "retry_delay"),
-    *("socket_timeout", "stack_timeout", "blocked_connection_timeout", "tcp_options"),
+    "heartbeat",
+    "channel_max",
+    "frame_max",
+    "locale",
+    "connection_attempts",
+    "retry_delay",
+    "socket_timeout",
+    "stack_timeout",
+    "blocked_connection_timeout",
+    "tcp_options",
 )
 _OURS = ("auth_mechanism", "password_file", "proxy", "proxy_password_file")
 _KNOWN = (*_TLS, *_OF_PIKA, "connection_timeout", *_OURS)
@@ -61,21 +74,22 @@ def alternatives(url: str) -> list[str]:
     The address has several URLs or several hosts, with commas between them:
     ``amqp://user:password@one:5672,two:5672/vhost`` gives two URLs. The URLs are not checked.
     """
-    found = []
-    for one in re.split(r",(?=amqps?://)", url):
-        scheme, mark, rest = one.partition("://")
+    urls = []
+    for address in re.split(r",(?=amqps?://)", url):
+        scheme, mark, rest = address.partition("://")
         authority = re.split("[/?#]", rest.rpartition("@")[2], maxsplit=1)[0]
-        before = rest[: rest.rfind("@") + 1]
-        after = rest[len(before) + len(authority) :]
-        found += [f"{scheme}{mark}{before}{host}{after}" for host in authority.split(",")]
-    return found
+        login = rest[: rest.rfind("@") + 1]
+        path = rest[len(login) + len(authority) :]
+        urls += [f"{scheme}{mark}{login}{host}{path}" for host in authority.split(",")]
+    return urls
 
 
 def parameters_of(url: str) -> ProxyParameters:
     """Returns the parameters with which pika connects to this URL. Raises: UserError. The error's
     text never contains the URL, which may have a password.
     """
-    parts, query = _parts(url), _query(url)
+    parts = _parts(url)
+    query = _query(url)
     tls = {key: query.pop(key) for key in _TLS if key in query}
     mechanism = query.pop("auth_mechanism", "").lower()
     password = _password_of(parts, query.pop("password_file", None))
@@ -229,23 +243,25 @@ def completed(
 
     Raises: UserError, for example if the password's file is missing.
     """
-    several = alternatives(url)
-    if len(several) > 1:
+    urls = alternatives(url)
+    if len(urls) > 1:
         files = ca, cert, key, password, proxy, proxy_password
-        return ",".join(completed(one, *files) for one in several)
+        return ",".join(completed(alternative, *files) for alternative in urls)
     parts = _parts(url)
-    given = {"cacertfile": ca, "certfile": cert, "keyfile": key}
+    paths = {"cacertfile": ca, "certfile": cert, "keyfile": key}
     if password is not None and parts.password is None:
         _password_of(parts, str(password))
-        given["password_file"] = password
-    words = {name: str(path.absolute()) for name, path in given.items() if path is not None}
+        paths["password_file"] = password
+    options = {name: str(path.absolute()) for name, path in paths.items() if path is not None}
     if proxy and "proxy" not in dict(parse_qsl(parts.query)):
-        word = str(proxy_password.absolute()) if proxy_password else None
-        _proxy_of(proxy, word)
-        words |= {"proxy": proxy, **({"proxy_password_file": word} if word else {})}
+        proxy_password_file = str(proxy_password.absolute()) if proxy_password else None
+        _proxy_of(proxy, proxy_password_file)
+        options["proxy"] = proxy
+        if proxy_password_file:
+            options["proxy_password_file"] = proxy_password_file
     elif proxy_password is not None and not proxy:
         _proxy_of(None, str(proxy_password))
-    query = urlencode([*parse_qsl(parts.query), *words.items()]) if words else parts.query
+    query = urlencode([*parse_qsl(parts.query), *options.items()]) if options else parts.query
     return urlunsplit(parts._replace(query=query))
 
 

@@ -67,7 +67,8 @@ class RabbitMQAggregatorPort(Port):
         self.latest_model = self._models.latest
         self.send_ahead = self._models.send_ahead
         self.publish_model = self._models.publish
-        self.ask_helper, self.receive_masks = helper.ask, helper.receive
+        self.ask_helper = helper.ask
+        self.receive_masks = helper.receive
         self.show = self._board.show
         self._led = False
         self._updates: Consumer | None = None
@@ -96,7 +97,8 @@ class RabbitMQAggregatorPort(Port):
                 if not self._led:
                     self._lock.rest()
                 return False
-            begins, self._led = not self._led, True
+            begins = not self._led
+            self._led = True
             if begins:
                 self._publishing.attach(self._publisher.link_up)
                 caretaker = Caretaker(self._publishing, self._declarations)
@@ -152,7 +154,8 @@ class RabbitMQAggregatorPort(Port):
                 self._updates.set_largest(largest)
                 self._updates.set_prefetch(prefetch, ahead or prefetch)
                 return
-            updates, events = self._topology.updates, self._topology.events
+            updates = self._topology.updates
+            events = self._topology.events
             self._updates = self._lead.consumer(updates.name, prefetch, largest=largest)
             self._updates.set_prefetch(prefetch, ahead or prefetch)
             self._events = self._lead.consumer(events.name, _EVENTS_PREFETCH, largest=_EVENT_BYTES)
@@ -164,15 +167,15 @@ class RabbitMQAggregatorPort(Port):
         until = time.monotonic() + timeout_s
         while True:
             self._in_parts.tidy()
-            left = until - time.monotonic()
+            left_s = until - time.monotonic()
             with self._changed:
-                found = self._changed.wait_for(self._next, max(0.0, min(left, _LOOK_UP_S)))
-            if isinstance(found, Part):
-                self._in_parts.keep(found.received)
-                if left <= 0:
+                arrival = self._changed.wait_for(self._next, max(0.0, min(left_s, _LOOK_UP_S)))
+            if isinstance(arrival, Part):
+                self._in_parts.keep(arrival.received)
+                if left_s <= 0:
                     return None
-            elif found is not None or left <= _LOOK_UP_S:
-                return found
+            elif arrival is not None or left_s <= _LOOK_UP_S:
+                return arrival
 
     def ack(self, deliveries: Iterable[Delivery]) -> None:
         if self._updates is None:
@@ -192,7 +195,8 @@ class RabbitMQAggregatorPort(Port):
         The broker verifies that the copy comes from the aggregator. The original sender is in the
         header ``user``. If the message came in parts, only its notice is copied.
         """
-        updates, envelope = self._updates, delivery.envelope
+        updates = self._updates
+        envelope = delivery.envelope
         transfer = delivery.receipt if isinstance(delivery.receipt, Transfer) else None
         with self._changed:
             self._check_lead()

@@ -105,7 +105,8 @@ class Declarations:
             self._bind(channel)
 
     def _seen(self, frame: Any) -> None:
-        method, prefix = frame.method, f"{self.topology.federation}."
+        method = frame.method
+        prefix = f"{self.topology.federation}."
         name = str(method.queue).removeprefix(prefix)
         # RabbitMQ answers "0 messages, 0 consumers" for a quorum queue that does not answer within
         # 0.25 s. So believe this answer only if the next check gets it, too.
@@ -126,9 +127,9 @@ class Declarations:
 
         stood: whether the owner of the closed channel has had a working channel before.
         """
-        other = re.search(r"inequivalent arg '[^']+' for queue '([^']+)'", error.reply_text)
+        mismatch = re.search(r"inequivalent arg '[^']+' for queue '([^']+)'", error.reply_text)
         for queue in self.topology.shared:
-            if other and queue.name == other[1] and (queue.newer or queue.may_be_lost):
+            if mismatch and queue.name == mismatch[1] and (queue.newer or queue.may_be_lost):
                 self._earlier.add(queue.name)
                 return queue.may_be_lost or queue.name not in self._tried.get(channel, ())
         if error.reply_code == ACCESS_REFUSED and channel in self._tried:

@@ -43,7 +43,8 @@ class Backoff:
     """Computes growing, random pauses between attempts, in seconds."""
 
     def __init__(self, first: float = 0.2, most: float = 10.0) -> None:
-        self._first, self._most = first, most
+        self._first = first
+        self._most = most
         self._failures = 0
 
     def next(self) -> float:
@@ -59,7 +60,7 @@ class Backoff:
 
 def where_of(hosts: Sequence[pika.URLParameters]) -> str:
     """Returns a text with the hosts, their ports and their common virtual host."""
-    places = ", ".join(f"{one.host}:{one.port}" for one in hosts)
+    places = ", ".join(f"{host.host}:{host.port}" for host in hosts)
     return f"{places}, virtual host {hosts[0].virtual_host}"
 
 
@@ -153,12 +154,12 @@ class Link:
 
     def _hint(self) -> str:
         """Returns a hint if an environment variable names a proxy that Fluffle does not use."""
-        told = next((name for name in _HTTP_PROXIES if os.environ.get(name)), None)
-        if told is None or getattr(self.parameters, "proxy", None) is not None:
+        variable = next((name for name in _HTTP_PROXIES if os.environ.get(name)), None)
+        if variable is None or getattr(self.parameters, "proxy", None) is not None:
             return ""
         return (
-            f" (the environment variable {told} names a proxy, which Fluffle does not use: to use "
-            "it, add --proxy)"
+            f" (the environment variable {variable} names a proxy, which Fluffle does not use: "
+            "to use it, add --proxy)"
         )
 
     def warn(self, text: str) -> None:

@@ -88,7 +88,8 @@ class Consumer(RobustChannel):
         #: For a stream, the place of the last message that was taken, or given to ``on_message``.
         self.offset: int | None = None
         #: Only for the I/O thread: the subscription, and how many messages it can still receive.
-        self._subscription, self._left = "", 0.0
+        self._subscription = ""
+        self._left = 0.0
         self._inbox: deque[Delivery] = deque()
         self._in_hand: set[_Receipt] = set()
         #: Only for the I/O thread: how many messages have arrived.
@@ -152,7 +153,8 @@ class Consumer(RobustChannel):
         change, pika returns it to the broker, which delivers it again.
         """
         if (prefetch, ahead) != (self._prefetch, self._ahead):
-            self._prefetch, self._ahead = prefetch, ahead
+            self._prefetch = prefetch
+            self._ahead = ahead
             self.link.call(self._resubscribe)
             self.link.changed.notify_all()
 
@@ -171,7 +173,8 @@ class Consumer(RobustChannel):
 
     def lost(self, error: BaseException) -> None:
         """The channel has ended: drop its messages, because the broker delivers them again."""
-        self._subscription, self._left = "", 0.0
+        self._subscription = ""
+        self._left = 0.0
         with self.link.changed:
             self._inbox.clear()
             self._in_hand.clear()
@@ -200,7 +203,8 @@ class Consumer(RobustChannel):
         if channel := self.open_channel:
             if self._subscription:
                 channel.basic_cancel(self._subscription)
-            self._subscription, self._left = "", 0.0
+            self._subscription = ""
+            self._left = 0.0
             channel.basic_qos(prefetch_count=self._at_once)
             self._subscribe()
 

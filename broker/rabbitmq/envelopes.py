@@ -19,7 +19,9 @@ CONTENT_TYPE = "application/msgpack"
 #: The longest expiration, 49 days. With a longer one, RabbitMQ closes the channel.
 LONGEST_MS = 2**32 - 1
 #: Limits for headers.
-MAX_HEADERS, LONGEST_KEY, LONGEST_VALUE = 32, 64, 512
+MAX_HEADERS = 32
+LONGEST_KEY = 64
+LONGEST_VALUE = 512
 
 
 def properties(
@@ -55,7 +57,7 @@ def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> E
     If a message has another content type or encoding, it is not from Fluffle. So its envelope has
     no type.
     """
-    ours = properties.content_type == CONTENT_TYPE and not properties.content_encoding
+    from_fluffle = properties.content_type == CONTENT_TYPE and not properties.content_encoding
     headers = {
         # pika reads large integers as a subclass of int.
         key: int(value) if isinstance(value, int) else value
@@ -64,7 +66,7 @@ def envelope(properties: BasicProperties, body: bytes, too_large: str = "") -> E
     }
     return Envelope(
         body,
-        _text(properties.type) if ours else "",
+        _text(properties.type) if from_fluffle else "",
         _text(properties.message_id),
         dict(islice(headers.items(), MAX_HEADERS)),
         properties.user_id,
@@ -82,8 +84,8 @@ def delivery_count(properties: BasicProperties) -> int:
     From RabbitMQ 4.3 on, the header ``x-delivery-count`` no longer includes deliveries that
     ended with a timeout or the death of a node. A second header counts all deliveries.
     """
-    told = [_headers(properties).get(name) for name in ("x-delivery-count", "x-acquired-count")]
-    return max([1, *(count for count in told if isinstance(count, int))])
+    counts = [_headers(properties).get(name) for name in ("x-delivery-count", "x-acquired-count")]
+    return max([1, *(count for count in counts if isinstance(count, int))])
 
 
 def stream_offset(properties: BasicProperties) -> int | None:

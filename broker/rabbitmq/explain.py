@@ -22,7 +22,10 @@ from fluffle.broker.rabbitmq.token import token_of
 #: The reply code for a missing permission or virtual host.
 NOT_ALLOWED = 530
 #: OpenSSL's codes for a certificate that is not valid yet or any more, or is for another host.
-_NOT_YET, _EXPIRED, _OTHER_NAME, _OTHER_ADDRESS = 9, 10, 62, 64
+_NOT_YET = 9
+_EXPIRED = 10
+_OTHER_NAME = 62
+_OTHER_ADDRESS = 64
 
 #: With a longer password, the login probably fails. Before the login, RabbitMQ accepts frames of up
 #: to 4,096 bytes (8,192 from 4.1), and the frame with the password also contains pika's description
@@ -57,7 +60,8 @@ def describe(error: BaseException, credentials: object = None) -> str:
             "bytes, but RabbitMQ accepts about 3,700 (from 4.1: 7,800). Request a shorter token, "
             "or increase initial_frame_max in rabbitmq.conf"
         )
-    code, text = getattr(error, "reply_code", None), getattr(error, "reply_text", None)
+    code = getattr(error, "reply_code", None)
+    text = getattr(error, "reply_text", None)
     if text:
         return f"{code} {text}"
     if isinstance(error, socket.gaierror):
@@ -66,8 +70,8 @@ def describe(error: BaseException, credentials: object = None) -> str:
         return error.strerror
     if isinstance(error, IncompatibleProtocolError):  # no AMQP, but for example a TLS alert
         return _ended_at_once("SSL" in str(error.args))
-    said = error.args[0] if isinstance(error, AMQPError) and error.args else error
-    return (str(said) or type(error).__name__).splitlines()[0][:200]
+    cause = error.args[0] if isinstance(error, AMQPError) and error.args else error
+    return (str(cause) or type(error).__name__).splitlines()[0][:200]
 
 
 def refusal_of(error: BaseException, where: str, credentials: object) -> UserError | None:
@@ -99,12 +103,12 @@ def refusal_of(error: BaseException, where: str, credentials: object) -> UserErr
 
 def no_channels(error: BaseException, where: str, credentials: object) -> AccessRefused | None:
     """Returns the error if the user has reached the broker's limit for channels; otherwise None."""
-    told = str(getattr(error, "reply_text", ""))
-    if getattr(error, "reply_code", None) != NOT_ALLOWED or "number of channels" not in told:
+    reply = str(getattr(error, "reply_text", ""))
+    if getattr(error, "reply_code", None) != NOT_ALLOWED or "number of channels" not in reply:
         return None
     user = getattr(credentials, "username", "")
     return AccessRefused(
-        f"RabbitMQ at {where} allows no more channels for the user {user!r}: {told}. Each process "
+        f"RabbitMQ at {where} allows no more channels for the user {user!r}: {reply}. Each process "
         "needs up to 16 channels: increase the limit with rabbitmqctl set_user_limits"
     )
 
@@ -112,8 +116,10 @@ def no_channels(error: BaseException, where: str, credentials: object) -> Access
 def overdue(where: str, credentials: object) -> str:
     """Returns an error text if the password is an expired token; else empty."""
     token = token_of(getattr(credentials, "password", None))
-    said = token.overdue if token is not None else ""
-    return said and f"RabbitMQ at {where}, user {getattr(credentials, 'username', '')!r}: {said}"
+    if token is None or not (expiry := token.overdue):
+        return ""
+    user = getattr(credentials, "username", "")
+    return f"RabbitMQ at {where}, user {user!r}: {expiry}"
 
 
 def _refused(where: str, credentials: object, user: str) -> AccessRefused:

@@ -81,7 +81,8 @@ class HelperQueues:
 
     def _make_helpers(self, channel: Channel) -> str:
         """Declare the queues; returns the name of the queue with the answers."""
-        names, declarations = self._lead.topology, self._lead.declarations
+        names = self._lead.topology
+        declarations = self._lead.declarations
         channel.exchange_declare(
             names.helper, "direct", durable=True, passive=declarations.are_others
         )

@@ -51,8 +51,10 @@ from fluffle.broker.rabbitmq.connection import Backoff, Link
 from fluffle.broker.rabbitmq.robust_channel import RobustChannel
 from fluffle.broker.topology import Queue
 
-#: The time between two probes, in seconds: for a candidate, and for a leader.
-_SEEKS_S, _LEADS_S = 0.3, 2.0
+#: The time between two probes of a candidate, in seconds.
+_SEEKS_S = 0.3
+#: The same time for a leader.
+_LEADS_S = 2.0
 #: If a candidate's confirmed probe does not arrive in these seconds, another consumer got it.
 _ARRIVES_S = 0.7
 #: The same time for a leader. A leader waits longer, because other messages may delay a probe.
@@ -87,7 +89,9 @@ class Probes(RobustChannel):
 
     def lost(self, error: BaseException) -> None:
         """The channel has ended: report that its unconfirmed probes did not reach the queue."""
-        probes, self._unconfirmed, self._sent = [*self._unconfirmed.values()], {}, 0
+        probes = list(self._unconfirmed.values())
+        self._unconfirmed = {}
+        self._sent = 0
         self._astray.clear()
         for probe in probes:
             self._settled(probe, False)
@@ -195,7 +199,8 @@ class LeaderLock(RobustChannel):
             self.held = False
 
     def _subscribe(self) -> None:
-        channel, queue = self.open_channel, self._queue
+        channel = self.open_channel
+        queue = self._queue
         if not self._seeking or self._tag is not None or channel is None:
             return
         channel.exchange_declare(queue.exchange, "direct", durable=True)
@@ -227,7 +232,8 @@ class LeaderLock(RobustChannel):
         probe = f"{self._me}:{self._sent}".encode()
         self._unseen.add(probe)
         self._probes.send(probe)
-        tag, pause = self._tag, _LEADS_S if self.held else _SEEKS_S
+        tag = self._tag
+        pause = _LEADS_S if self.held else _SEEKS_S
         self.link.later(pause, lambda: self._probe(channel) if self._tag == tag else None)
 
     def _settled(self, probe: bytes, in_queue: bool) -> None:

@@ -44,19 +44,20 @@ class ModelStore:
 
     def latest(self, timeout_s: float = 2.0) -> Envelope | None:
         """Returns the newest published model; None if there is none."""
-        newest, seen = Newest(), None
+        newest = Newest()
+        last_order = None
 
         def arrived() -> bool:
             self._lead.check()
-            return newest.order != seen
+            return newest.order != last_order
 
         reader = self._lead.reader(self._lead.topology.latest_model, newest.offer)
         patience = timeout_s
         with self._lead.following(reader):
             # Wait for a model that has begun to arrive, because a large one takes time.
             while self._lead.changed.wait_for(arrived, patience) or reader.receiving:
-                seen = newest.order
-                patience = timeout_s if seen is None else _CHUNK_GAP_S
+                last_order = newest.order
+                patience = timeout_s if last_order is None else _CHUNK_GAP_S
         return newest.envelope
 
     def send_ahead(self, envelope: Envelope) -> None:
@@ -81,7 +82,8 @@ class ModelStore:
 
     def _sent_ahead(self, name: str) -> Parts | None:
         """Returns the place of this model's parts if they were sent early, once all are sent."""
-        ahead, self._ahead = self._ahead, None
+        ahead = self._ahead
+        self._ahead = None
         if ahead is None:
             return None
         parts = ahead[1].result()  # wait even if these are another model's parts
@@ -89,7 +91,8 @@ class ModelStore:
 
     def _publish(self, envelope: Envelope) -> None:
         names = self._lead.topology
-        everybody, store = (names.global_model, ""), (names.assign, STORE)
+        everybody = (names.global_model, "")
+        store = (names.assign, STORE)
         self._publisher.publish(everybody, [envelope], instead=store, silent=self._say_silent)
 
     def _say_silent(self) -> None:
@@ -103,36 +106,38 @@ class ModelStore:
 
     def _put_into_store(self, model: Envelope) -> Parts:
         """Send the model's parts to the store; returns their place."""
-        queue, declarations, taken = self._lead.topology.model_parts, self._lead.declarations, None
+        queue = self._lead.topology.model_parts
+        declarations = self._lead.declarations
+        stood_s = None
         if self._store is None:
             self._store = self._lead.publisher(
                 lambda channel: declarations.declare_also(channel, queue), declarations
             )
-        while taken is None:
+        while stood_s is None:
             parts = Parts.anew(model.size)
             self._store.publish(queue.route, [parts.begin()])
             offset = self._offset_of(parts.name)
             if offset is not None:
                 parts = dataclasses.replace(parts, offset=offset)
-                taken = self._store.stream(queue.route, partial(parts.cut, model))
+                stood_s = self._store.stream(queue.route, partial(parts.cut, model))
         return parts
 
     def _offset_of(self, name: str) -> int | None:
         """Returns the place in the store where these parts begin; None if they were lost."""
-        found: list[int | None] = []
+        offsets: list[int | None] = []
 
         def see(part: Envelope) -> None:
             if part.headers.get(NAME) == name:
-                found.append(reader.offset)
+                offsets.append(reader.offset)
 
-        def seen() -> bool:
+        def has_arrived() -> bool:
             self._lead.check()
-            return bool(found)
+            return bool(offsets)
 
         reader = self._lead.reader(self._lead.topology.model_parts, see)
         with self._lead.following(reader):
-            self._lead.changed.wait_for(seen, ANSWER_S)
-        return found[0] if found else None
+            self._lead.changed.wait_for(has_arrived, ANSWER_S)
+        return offsets[0] if offsets else None
 
 
 def _is_cuttable(model: Envelope) -> bool:

@@ -39,7 +39,8 @@ class ModelsInParts:
 
     def receives(self) -> bool:
         """Returns whether any part has arrived since the last call, or is arriving now."""
-        moved, self._moved = self._moved, False
+        moved = self._moved
+        self._moved = False
         return moved or (self._reader is not None and self._reader.receiving)
 
     def forget(self) -> None:
@@ -58,7 +59,8 @@ class ModelsInParts:
         if self._newest.offer(notice):
             gathered = self._gathered
             if self._notice is None and gathered is not None and gathered.parts.name == parts.name:
-                self._notice, gathered.parts = notice, parts
+                self._notice = notice
+                gathered.parts = parts
                 self._look_at(notice, gathered)
             elif self._notice is None or gathered is None or self._gone:
                 self._begin()
@@ -78,7 +80,8 @@ class ModelsInParts:
         parts = Parts.of(notice.headers) if notice is not None else None
         if parts is None:
             return
-        self._notice, self._gathered = notice, ReceivedParts(parts, InMemory)
+        self._notice = notice
+        self._gathered = ReceivedParts(parts, InMemory)
         self._reader = Consumer(
             self._link,
             lambda _channel: self._stream,

@@ -86,14 +86,14 @@ class Assembler(ContentFrameAssembler):  # type: ignore[misc]
         if self._header_frame.body_size <= self.limit:
             return super()._handle_body_frame(body_frame)
         self._digest.update(body_frame.fragment)
-        done = super()._handle_body_frame(body_frame)
+        message = super()._handle_body_frame(body_frame)
         self._body_fragments.clear()
-        if done is None:
+        if message is None:
             return None
         cut = Cut()
         cut.sha256 = self._digest.hexdigest()
         self._digest = hashlib.sha256()
-        return done[0], done[1], cut
+        return message[0], message[1], cut
 
 
 def bound(channel: Channel, limit: int) -> Assembler:

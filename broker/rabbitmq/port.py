@@ -67,11 +67,12 @@ class Port:
 
         def link(title: str) -> Link:
             hosts = settings.credentials(title)
-            made = Link(hosts, title, self._fail, self._changed, refusals)
-            made.attach(Renewal(made, refusals).link_up)
-            return made
+            new_link = Link(hosts, title, self._fail, self._changed, refusals)
+            new_link.attach(Renewal(new_link, refusals).link_up)
+            return new_link
 
-        self._consuming, self._publishing = link(f"{name} consuming"), link(f"{name} publishing")
+        self._consuming = link(f"{name} consuming")
+        self._publishing = link(f"{name} publishing")
         # The verified user. With a certificate, only the broker may know the user's name.
         credentials = self._consuming.parameters.credentials
         self.user: str | None = getattr(credentials, "username", None)

@@ -61,19 +61,19 @@ class Proxy:
         if parts.scheme != "http" or not parts.hostname or parts.path.strip("/") or parts.query:
             raise _no_proxy()
         user = unquote(parts.username or "")
-        word = unquote(parts.password) if parts.password is not None else password
-        if word is not None and not user:
+        secret = unquote(parts.password) if parts.password is not None else password
+        if secret is not None and not user:
             raise UserError(
                 "there is a password for the proxy, but no user: write the user into the proxy's "
                 "URL, http://user@host:3128"
             )
-        if user and word is None:
+        if user and secret is None:
             raise UserError(
                 f"there is no password for the proxy's user {printable(user, 80)!r}: write the "
                 "password into a file, and add --proxy-password-file FILE "
                 "(FLUFFLE_PROXY_PASSWORD_FILE)"
             )
-        return cls(parts.hostname, port or 3128, user, word or "")
+        return cls(parts.hostname, port or 3128, user, secret or "")
 
     @property
     def where(self) -> str:
@@ -85,30 +85,32 @@ class Proxy:
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
         if self.user:
-            word = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
-            lines.append(f"Proxy-Authorization: Basic {word}")
+            login = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
+            lines.append(f"Proxy-Authorization: Basic {login}")
         return "\r\n".join([*lines, "", ""]).encode()
 
     def objection(self, answer: bytes, target: str) -> Exception | None:
         """Returns the error in the proxy's answer; None if the proxy has opened the connection."""
-        found = re.match(rb"HTTP/1\.[01] (\d{3})([^\r\n]*)", answer)
-        if found is None:
+        status_line = re.match(rb"HTTP/1\.[01] (\d{3})([^\r\n]*)", answer)
+        if status_line is None:
             return AccessRefused(f"{self.where} is not an HTTP proxy: check --proxy")
-        code, why = int(found[1]), printable(found[2].decode("latin-1").strip(), 80)
+        code = int(status_line[1])
+        why = printable(status_line[2].decode("latin-1").strip(), 80)
         if 200 <= code < 300:
             return None
-        said = f"the proxy at {self.where} answered {code} {why}".rstrip()
+        refusal = f"the proxy at {self.where} answered {code} {why}".rstrip()
         if code == 407 and self.user:
-            return AccessRefused(f"{said}: check the user {self.user!r} and the password")
+            return AccessRefused(f"{refusal}: check the user {self.user!r} and the password")
         if code == 407:
             return AccessRefused(
-                f"{said}: it needs a user and a password (--proxy http://user@{self.where}, "
+                f"{refusal}: it needs a user and a password (--proxy http://user@{self.where}, "
                 "--proxy-password-file)"
             )
         if code in _PASSING:
-            return ConnectionError(f"{said} for {target}")
+            return ConnectionError(f"{refusal} for {target}")
         return AccessRefused(
-            f"{said} for {target}: the proxy refuses this address. Many proxies allow only port 443"
+            f"{refusal} for {target}: the proxy refuses this address. Many proxies allow only "
+            "port 443"
         )
 
 
@@ -139,10 +141,12 @@ class _Through(SelectorIOServicesAdapter):  # type: ignore[misc]
         """The proxy's addresses. The proxy itself looks up the broker."""
         self._target = host, port
 
-        def done(found: Any) -> None:
-            if isinstance(found, BaseException):
-                found = ConnectionError(f"the proxy's host name {self._proxy.host} was not found")
-            on_done(found)
+        def done(addresses: Any) -> None:
+            if isinstance(addresses, BaseException):
+                addresses = ConnectionError(
+                    f"the proxy's host name {self._proxy.host} was not found"
+                )
+            on_done(addresses)
 
         return super().getaddrinfo(self._proxy.host, self._proxy.port, done, **more)
 
@@ -181,7 +185,9 @@ class _Way(AbstractIOReference):  # type: ignore[misc]
         sock: socket.socket,
         on_done: Callable[[BaseException | None], None],
     ) -> None:
-        self._through, self._sock, self._on_done = through, sock, on_done
+        self._through = through
+        self._sock = sock
+        self._on_done = on_done
         self._answer = b""
         self.pending: AbstractIOReference | None = None
 

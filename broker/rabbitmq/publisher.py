@@ -124,15 +124,16 @@ class Publisher(RobustChannel):
         Raises: MessageTooLarge, and the errors of ``check``.
         """
         under_way: deque[_Outgoing] = deque()
-        last, longest = time.time(), 0.0
+        last_settled_at = time.time()
+        longest_s = 0.0
 
         def settled() -> bool:
             self._check()
             return under_way[0].settled
 
-        made = (self._outgoing(route, one, expires_s, instead) for one in envelopes)
+        messages = (self._outgoing(route, envelope, expires_s, instead) for envelope in envelopes)
         try:
-            for outgoing in chain(made, [None]):  # None waits for all others
+            for outgoing in chain(messages, [None]):  # None waits for all others
                 with self.link.changed:
                     self._check()
                     while len(under_way) > (at_once - 1 if outgoing else 0):
@@ -142,7 +143,8 @@ class Publisher(RobustChannel):
                         if (error := under_way.popleft().error) is not None:
                             raise error
                         now = time.time()
-                        last, longest = now, max(longest, now - last)
+                        longest_s = max(longest_s, now - last_settled_at)
+                        last_settled_at = now
                     if outgoing:
                         under_way.append(outgoing)
                         self._waiting[outgoing.number] = outgoing
@@ -150,7 +152,7 @@ class Publisher(RobustChannel):
         finally:
             with self.link.changed:
                 self._cancel(under_way)
-        return longest
+        return longest_s
 
     def whole(self, size: int, publish: Callable[[], None], cuttable: bool = True) -> bool:
         """Try to publish a message of this size as a whole. Returns False if the caller must send
@@ -280,7 +282,8 @@ class Publisher(RobustChannel):
         if not self.ready or channel is None:
             return
         with self.link.changed:
-            waiting, self._waiting = [*self._waiting.values()], {}
+            waiting = list(self._waiting.values())
+            self._waiting = {}
             for out in waiting:
                 out.state = _State.SENT
             self._sent.update(enumerate(waiting, self._next_tag))
@@ -347,7 +350,8 @@ class Publisher(RobustChannel):
         rerouted = [out for out in again if out.instead is not None]
         again = [out for out in again if out.instead is None]
         for out in rerouted:
-            out.route, out.instead = out.instead or out.route, None
+            out.route = out.instead or out.route
+            out.instead = None
         if rerouted:
             self._retry(rerouted)
         if not again:
@@ -381,8 +385,8 @@ class Publisher(RobustChannel):
 def _size_limit(error: BaseException) -> int | None:
     """RabbitMQ's size limit, if this error is about the size of a message."""
     text = getattr(error, "reply_text", "") if isinstance(error, AMQPError) else ""
-    found = re.search(r"message size \d+\D+(\d+)", text)
-    return int(found[1]) if found else None
+    match = re.search(r"message size \d+\D+(\d+)", text)
+    return int(match[1]) if match else None
 
 
 def _too_large(size: int, limit: int) -> MessageTooLarge:

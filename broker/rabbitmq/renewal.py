@@ -38,7 +38,8 @@ class Renewal:
 
     def link_up(self) -> None:
         """If the new connection's password is a token, begin to check the token's file."""
-        used, connection = self._link.parameters.credentials, self._link.connection
+        used = self._link.parameters.credentials
+        connection = self._link.connection
         if connection is not None and token_of(getattr(used, "password", None)) is not None:
             self._later(connection, used)
 
@@ -47,8 +48,8 @@ class Renewal:
 
     def _look(self, connection: pika.SelectConnection, used: PlainCredentials) -> None:
         """Check the file. used: the credentials that the connection has now."""
-        there = self._link.connection
-        if there is None or there is not connection or not self._link.is_up:
+        current = self._link.connection
+        if current is None or current is not connection or not self._link.is_up:
             return  # the connection has ended, and the next one has its own checks
         try:
             newest = self._link.credentials.current().credentials
@@ -57,8 +58,8 @@ class Renewal:
         else:
             # If the file has no valid token, another program may still be writing it.
             if newest.password != used.password and token_of(newest.password) is not None:
-                there.update_secret(newest.password, "renewed", lambda _ok: self._refusals.over())
+                current.update_secret(newest.password, "renewed", lambda _ok: self._refusals.over())
                 used = newest
-        if said := overdue(self._link.where, used):
-            self._refusals.say(said)
+        if expiry := overdue(self._link.where, used):
+            self._refusals.say(expiry)
         self._later(connection, used)

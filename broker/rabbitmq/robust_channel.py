@@ -190,9 +190,9 @@ def _fatal(error: ChannelClosedByBroker, has_stood: bool) -> Exception | None:
 def _what_is_missing(error: ChannelClosedByBroker, has_been: bool) -> str:
     if not has_been:
         return "no aggregator has set up this federation yet; waiting for one"
-    found = re.search(r"no (?:exchange|queue) '[^']*'", error.reply_text)
-    what = found[0] if found else error.reply_text
-    return f"the broker now has {what}. Fluffle waits until an aggregator creates it again"
+    match = re.search(r"no (?:exchange|queue) '[^']*'", error.reply_text)
+    missing = match[0] if match else error.reply_text
+    return f"the broker now has {missing}. Fluffle waits until an aggregator creates it again"
 
 
 def _explain(error: ChannelClosedByBroker, needs_time: str) -> str:

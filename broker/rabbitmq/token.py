@@ -69,8 +69,8 @@ def token_of(secret: object) -> Token | None:
         )
     except ValueError:
         return None
-    known = isinstance(head, dict) and "alg" in head and isinstance(claims, dict)
-    return Token(claims) if known else None
+    is_jwt = isinstance(head, dict) and "alg" in head and isinstance(claims, dict)
+    return Token(claims) if is_jwt else None
 
 
 def is_over(text: str | None) -> bool:

@@ -37,8 +37,10 @@ from fluffle.schemas.codec import MAX_BODY_BYTES
 
 _log = logging.getLogger(__name__)
 
-#: How many parts may wait in the inbox, and how many may be unacked.
-_AHEAD, _ANY_NUMBER = 8, 2**31
+#: How many parts may wait in the inbox.
+_AHEAD = 8
+#: How many parts may be unacked.
+_ANY_NUMBER = 2**31
 #: The time after which the queue is bound again, in seconds. The queue must be bound again because
 #: RabbitMQ does not report a deleted binding.
 _BIND_AGAIN_S = 5.0
@@ -147,18 +149,19 @@ class UpdatesInParts:
 
         If parts of an update are still missing, later updates that are complete are returned first.
         """
-        waiting, self._waiting = deque(self._waiting), []
+        waiting = deque(self._waiting)
+        self._waiting = []
         while True:
             if waiting:
-                found = self._see(*waiting.popleft(), updates)
+                delivery = self._see(*waiting.popleft(), updates)
             elif (update := updates.take()) is not None:
-                found = self._see(update, self._now, updates)
+                delivery = self._see(update, self._now, updates)
             else:
                 part = self.consumer.take()
                 return None if part is None else Part(part)
-            if found is not None:
+            if delivery is not None:
                 self._waiting += waiting
-                return found
+                return delivery
 
     def _see(self, update: Delivery, since: float, updates: Consumer) -> Delivery | None:
         """Returns the update to hand over now; None if it must wait."""
@@ -181,7 +184,8 @@ class UpdatesInParts:
     def keep(self, part: Delivery) -> None:
         """Store a part until its update is complete. Raises: CannotKeep if the disk is full."""
         self._quiet_since = self._now
-        parts, key = Parts.of(part.envelope.headers), _key(part.envelope)
+        parts = Parts.of(part.envelope.headers)
+        key = _key(part.envelope)
         if parts is None or part.envelope.type != PART or key in self._settled:
             self.consumer.ack(part)
             return
@@ -241,7 +245,8 @@ class UpdatesInParts:
 
     def _whole(self, notice: Delivery, since: float) -> Delivery | None:
         """Returns the update, or a marker if parts are lost; None while parts may still arrive."""
-        envelope, key = notice.envelope, _key(notice.envelope)
+        envelope = notice.envelope
+        key = _key(notice.envelope)
         parts = _parts_of(envelope)
         assert parts is not None
         transfer = self._transfers.get(key)

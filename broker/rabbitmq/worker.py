@@ -21,9 +21,10 @@ from fluffle.broker.topology import Queue
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.messages import order
 
-#: The number of Linux's socket option for the speed limit, for which Python has no name. The value
-#: 2³² − 1 means that there is no limit.
-SO_MAX_PACING_RATE, _MAX_PACE = 47, 2**32 - 2
+#: The number of Linux's socket option for the speed limit, for which Python has no name.
+SO_MAX_PACING_RATE = 47
+#: The highest speed limit. The value 2³² − 1 means that there is no limit.
+_MAX_PACE = 2**32 - 2
 #: The time after which the mailbox is bound again, in seconds. The mailbox must be bound again
 #: because RabbitMQ does not report a deleted exchange.
 _BIND_AGAIN_S = 5.0
@@ -138,7 +139,8 @@ class RabbitMQWorkerPort(Port):
         If a part takes too long, start again with a new name and shorter parts, because an
         aggregator does not wait forever for missing parts.
         """
-        route, length = self._topology.parts.route, PART_BYTES
+        route = self._topology.parts.route
+        length = PART_BYTES
         while True:
             parts = Parts.anew(update.size)
             stood_s = self._publisher.stream(route, partial(parts.cut, update), length)
@@ -180,7 +182,8 @@ class RabbitMQWorkerPort(Port):
         if self._owed is None:
             return False
         if self._has(self._owed):
-            self._owed, self._patience_s = None, _DEAF_S
+            self._owed = None
+            self._patience_s = _DEAF_S
         elif self._mail.receiving or self._late.receiving or self._in_parts.receives():
             self._owed_since = now
         elif now - self._owed_since >= self._patience_s:
