@@ -176,7 +176,7 @@ def noise_of(meta: Mapping[str, str], again: bool = False) -> tuple[NoiseSource,
     """
     if "noise_key" in meta and again:
         raise UserError(
-            "the versions of this private run cannot be recomputed: release 26beb61 of Fluffle "
+            "the versions of this private run cannot be recomputed: the preview of Fluffle 0.1.0 "
             "started it, and generated the noise in another way. To check only the run's record, "
             "run fluffle verify without --replay"
         )
