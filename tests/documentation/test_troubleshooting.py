@@ -8,9 +8,8 @@ from functools import cache
 
 import pytest
 
-from tests.docs import ROOT, text_of
+from tests.docs import ROOT, modules, text_of
 
-ROOMS = ("plugins", "schemas", "broker", "aggregator", "worker", "simulation", "fluffle")
 #: Symptoms are the first cells of tables; `…` stands for what differs.
 SYMPTOMS = re.findall(r"^\| ([^|]*`[^|]*)\|", text_of("docs/troubleshooting.md"), re.M)
 
@@ -19,7 +18,7 @@ SYMPTOMS = re.findall(r"^\| ([^|]*`[^|]*)\|", text_of("docs/troubleshooting.md")
 def said() -> list[str]:
     """Every string of the code, `…` for what is filled in, and the Makefile's."""
     texts = re.findall(r'"([^"\n]+)"', (ROOT / "Makefile").read_text())
-    for room in ROOMS:
+    for room in modules.ROOMS:
         for path in (ROOT / room).rglob("*.py"):
             for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
                 if isinstance(node, ast.JoinedStr):
