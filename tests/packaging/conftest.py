@@ -14,7 +14,7 @@ import pytest
 from tests.docs import ROOT
 
 #: What is no part of a checkout, or of no use to a build.
-LEFT_OUT = (".*", "__pycache__", "*.egg-info", "build", "runs", "tests", "benchmarks", "docs")
+LEFT_OUT = (".*", "__pycache__", "build", "runs", "tests", "benchmarks", "docs")
 
 
 def run(*command: str | Path, cwd: Path) -> str:
@@ -68,7 +68,7 @@ def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def sdist(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("sdist")
-    build = "import sys; from setuptools import build_meta; build_meta.build_sdist(sys.argv[1])"
+    build = "import sys, hatchling.build; hatchling.build.build_sdist(sys.argv[1])"
     run(sys.executable, "-c", build, folder, cwd=source)
     (made,) = folder.iterdir()
     return made
