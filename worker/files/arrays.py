@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import zipfile
 import zlib
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -14,10 +15,16 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.files import files_in
-from fluffle.worker.files.cells import is_missing
-from fluffle.worker.files.understood import line, passed_over, several
-from fluffle.worker.tasks.client_data import ClientData
+from fluffle.worker.files.folders import (
+    Patterns,
+    check_clients,
+    choose_files,
+    inside,
+    read_each_part,
+)
+from fluffle.worker.files.names import doubts_about
+from fluffle.worker.files.understood import line, passed_over, several, shortened
+from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
 
 #: Usual names of the arrays with inputs and targets, in lower case and without "train" or "test".
 _NAMES = {
@@ -30,7 +37,12 @@ _BROKEN = (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile, zlib.er
 
 
 def read_npz(
-    path: str | Path, *, x: str = "x", y: str = "y", client: str | None = None
+    path: str | Path,
+    *,
+    x: str = "x",
+    y: str = "y",
+    client: str | None = None,
+    files: str | Sequence[str] | None = None,
 ) -> ClientData:
     """Reads examples from a ``.npz`` file, or from a folder with one ``.npz`` file for each client.
 
@@ -39,36 +51,60 @@ def read_npz(
         data. If there is exactly one such array, Fluffle uses it. Usual names for targets are, for
         example, labels and y_train.
     client: the name of the array that names each example's client, if all clients are in one file.
+    files: the files to read in a folder, as patterns: "site-*", or "!all.npz" to leave one out.
     Raises: UserError.
     """
     path = Path(path)
-    if not path.is_dir():
-        found = _load(path, x, y, client)
-        data = ClientData.by_name(found.x, found.y, found.clients, str(path))
-        others = found.others
-    else:
+    doubts: list[str] = []
+    if path.is_dir():
         if client is not None:
             raise UserError(f"{path} is a folder with one file for each client. Omit client=")
-        files, others = files_in(path, (".npz",))
-        loaded = {file.stem: _load(file, x, y, None) for file in files}
-        found = next(iter(loaded.values()))
-        kinds = {one.y.dtype.kind in "US": name for name, one in loaded.items()}
-        if len(kinds) > 1:
+        patterns = Patterns.of(files)
+        choice = choose_files(path, inside(path), [[".npz"]], patterns)
+        if not patterns.included:
+            check_clients(choice.files, read_each_part)
+        loaded = {file.stem: _load(file, x, y, None) for file in choice.files}
+        first = next(iter(loaded.values()))
+        data = _joined(path, loaded)
+        doubts += doubts_about_empty([name for name in loaded if not len(loaded[name].y)])
+        unused = [f"array {name}" for arrays in loaded.values() for name in arrays.others]
+        left_out = [*choice.left_out, *dict.fromkeys(unused)]
+    else:
+        first = _load(path, x, y, client)
+        if files is not None:
+            raise UserError(f"{path} is not a folder. Omit files=")
+        if not len(first.y):
             raise UserError(
-                f"{path}: targets are words in {kinds[True]}.npz, but numbers in "
-                f"{kinds[False]}.npz. Save numbers in both."
+                f"{path} has no examples: the array {first.name_x!r} has shape {first.x.shape}"
             )
-        data = ClientData.of({name: (one.x, one.y) for name, one in loaded.items()})
-        others += [f"array {name}" for one in loaded.values() for name in one.others]
-    said = [
+        data = ClientData.by_name(first.x, first.y, first.clients, str(path))
+        if client is not None and first.clients is not None:
+            doubts += doubts_about(client, first.clients.astype(str), "client", can_drop=False)
+        left_out = first.others
+    facts = [
         several(len(data.y), "example"),
-        f"input {found.name_x} of {_shape(data.x)}",
-        f"target {found.name_y} ({_kind(data)})",
+        f"input {first.name_x} of {_shape(data.x)}",
+        f"target {first.name_y} ({_kind(data)})",
     ]
     if data.clients:
-        said.append(f"{several(len(data.clients), 'client')} by {client or 'file'}")
-    understood = line(path.resolve().name, said, passed_over([*dict.fromkeys(others)]))
-    return replace(data, understood=understood)
+        facts.append(f"{several(len(data.clients), 'client')} by {client or 'file'}")
+    shown = shortened([*doubts, *data.doubts_about_scale()])
+    understood = line(path.resolve().name, [*facts, *shown], passed_over(left_out))
+    return replace(data, understood=understood, doubts=shown)
+
+
+def _joined(folder: Path, loaded: dict[str, _Arrays]) -> ClientData:
+    """Joins the arrays of the clients. Raises: UserError."""
+    # A client whose targets are words, and one whose targets are numbers.
+    by_kind = {
+        arrays.y.dtype.kind in "US": name for name, arrays in loaded.items() if len(arrays.y)
+    }
+    if len(by_kind) > 1:
+        raise UserError(
+            f"{folder}: targets are words in {by_kind[True]}.npz, but numbers in "
+            f"{by_kind[False]}.npz. Save numbers in both, or choose the clients with files=."
+        )
+    return ClientData.joined({name: (arrays.x, arrays.y) for name, arrays in loaded.items()})
 
 
 class _Arrays(NamedTuple):
@@ -99,27 +135,19 @@ def _load(path: Path, x: str, y: str, client: str | None) -> _Arrays:
         names = [*file.files]
         name_x = _name_of(x, names, path, "x")
         name_y = _name_of(y, names, path, "y", beside=name_x)
-        whose = None if client is None else _array(file, _name_of(client, names, path), path)
-        inputs, targets = (_array(file, name, path) for name in (name_x, name_y))
+        clients = None if client is None else _array(file, _name_of(client, names, path), path)
+        inputs = _array(file, name_x, path)
+        targets = _array(file, name_y, path)
         others = [name for name in names if name not in (name_x, name_y, client)]
     _check_lengths(path, name_x, inputs, name_y, targets)
-    if whose is not None:
-        if whose.dtype.kind == "S":
-            whose = np.char.decode(whose, "utf-8", "replace")
-        _check_names(path, client, whose.astype(str))
-    return _Arrays(name_x, name_y, inputs, targets, whose, others)
-
-
-def _check_names(path: Path, client: str | None, whose: NDArray[np.str_]) -> None:
-    """Check that each example names its client. Raises: UserError."""
-    names = np.unique(whose).tolist()
-    for name in names:
-        if name != "NA" and is_missing(name, names):  # NA can be North America
-            raise UserError(
-                f"{path}: in the array {client}, example {int(np.argmax(whose == name))} has the "
-                f"value {name!r} instead of a client. Write the client's name there, or remove the "
-                "example."
-            )
+    if clients is not None and clients.dtype.kind == "S":
+        clients = np.char.decode(clients, "utf-8", "replace")
+    if clients is not None and clients.dtype.kind == "f" and np.isnan(clients).any():
+        raise UserError(
+            f"{path}: in the array {client}, example {int(np.isnan(clients).argmax())} has the "
+            "value 'nan' instead of a client. Write the client's name there, or omit client=."
+        )
+    return _Arrays(name_x, name_y, inputs, targets, clients, others)
 
 
 def _name_of(
@@ -155,8 +183,8 @@ def _split(name: str) -> tuple[str, str]:
     """Returns an array's name in the form of the usual names, and the array's part of the data set:
     "test", "val", or "" for training. For example, ``X_train`` and ``train-x`` become ``x``.
     """
-    found = _PART.search(name.lower())
-    part = (found[1] or found[3]) if found else ""
+    match = _PART.search(name.lower())
+    part = (match[1] or match[3]) if match else ""
     bare = re.sub(r"[_. -]", "", _PART.sub("", name.lower()))
     return bare, "" if part == "train" else part
 
@@ -172,20 +200,14 @@ def _array(file: Any, name: str, path: Path) -> NDArray[Any]:
             f"files. Save {name}.astype('float32') for numbers, or {name}.astype(str) for words. "
             f"Pad examples of different lengths to one length."
         ) from None
-    if array.dtype.names or array.dtype.kind not in "biufSU":
-        raise UserError(
-            f"{path}: the array {name!r} has dtype {array.dtype}. Save the array as numbers."
-        )
     return array
 
 
 def _check_lengths(path: Path, name_x: str, x: NDArray[Any], name_y: str, y: NDArray[Any]) -> None:
-    """Check that both arrays have examples, and the same number of examples. Raises: UserError."""
+    """Check that both arrays have the same number of examples. Raises: UserError."""
     for name, array in ((name_x, x), (name_y, y)):
         if not array.ndim:
             raise UserError(f"{path}: the array {name!r} is one value, not a list of examples")
-        if not array.size:
-            raise UserError(f"{path} has no examples: the array {name!r} has shape {array.shape}")
     if len(x) != len(y):
         axis = x.shape.index(len(y)) if len(y) in x.shape else 0
         turn = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,12 @@ from fluffle.worker.aliases import ArrowColumn
 def is_text(column: ArrowColumn) -> bool:
     """Returns whether a column contains text."""
     return bool(pa.types.is_string(column.type) or pa.types.is_large_string(column.type))
+
+
+def is_numeric(column: ArrowColumn) -> bool:
+    """Returns whether a column's type is a number or a boolean."""
+    kinds = (pa.types.is_integer, pa.types.is_floating, pa.types.is_boolean, pa.types.is_decimal)
+    return any(is_kind(column.type) for is_kind in kinds)
 
 
 def matching(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
@@ -47,16 +54,38 @@ def bare(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
         return np.asarray(column.is_null(nan_is_null=not text)) & (text == "")
     column = column.fill_null("")
     if text:
-        found = np.asarray(compute.match_substring(column, text))
-        trimmed = compute.utf8_trim_whitespace(column.filter(pa.array(found)))
-        found[found] = np.asarray(compute.equal(trimmed, text))
-        return found
+        has_text = np.array(compute.match_substring(column, text))
+        trimmed = compute.utf8_trim_whitespace(column.filter(pa.array(has_text)))
+        has_text[has_text] = np.asarray(compute.equal(trimmed, text))
+        return has_text
     return np.asarray(compute.or_(compute.equal(column, ""), compute.utf8_is_space(column)))
 
 
-def coded(column: ArrowColumn) -> tuple[list[Any], NDArray[Any]]:
-    """Returns the distinct cells in the order of their first rows. Also returns, for each row, the
-    place of its cell in this list.
+def equal_to(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
+    """Returns, for each cell, whether it has this text or the number that the text spells."""
+    if text and is_numeric(column):
+        with suppress(ValueError):
+            numbers = column.cast(pa.float64(), safe=False).to_numpy()
+            return np.asarray(np.isclose(numbers, float(text), rtol=1e-7, atol=0, equal_nan=True))
+    return bare(column, text)
+
+
+def texts(column: ArrowColumn) -> list[str]:
+    """Returns the cells of any column as text. An empty cell is ""."""
+    try:
+        return ["" if cell is None else str(cell) for cell in column.to_pylist()]
+    except (ValueError, OverflowError, LookupError):
+        # Python's times have no nanoseconds and no year above 9999, and need a known time zone.
+        if column.type.num_fields:
+            return [f"<{column.type}>"] * len(column)
+        if pa.types.is_time(column.type):
+            return texts(column.cast(pa.string()))
+        return [str(cell) for cell in column.to_numpy(zero_copy_only=False)]
+
+
+def coded(column: ArrowColumn) -> tuple[list[str], NDArray[Any]]:
+    """Returns the distinct cells as text, in the order of their first rows. Also returns, for each
+    row, the place of its cell in this list.
     """
-    coded = column.dictionary_encode().unify_dictionaries().combine_chunks()
-    return coded.dictionary.to_pylist(), coded.indices.to_numpy()
+    encoded = column.dictionary_encode().unify_dictionaries().combine_chunks()
+    return texts(encoded.dictionary), encoded.indices.to_numpy()

@@ -2,14 +2,14 @@
 
 A cell is read as a number only if there is exactly one way to read it. ``1.234`` and ``1,234`` can
 each be a number near 1 or a number above 1,000. Another cell or the user has to decide which
-character is the decimal mark. If neither does, ``plain`` raises ``Unclear``.
+character is the decimal mark.
 """
 
 from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from fluffle.schemas import UserError
@@ -17,13 +17,13 @@ from fluffle.schemas import UserError
 #: Texts that programs write for a missing value.
 _MISSING = {
     *("", "NA", "na", "N/A", "n/a", "n.a.", "N.A.", "k.A.", "NaN", "nan", "NAN", "-nan", "<NA>"),
-    *("null", "NULL", "(null)", "[NULL]", "\\N", "NaT", "(blank)", "(leer)"),
+    *("null", "NULL", "(null)", "[NULL]", "\\N", "NaT", "(blank)", "(leer)", "None"),
     *("?", "-", "--", "---", "–", "—", ".", "..", "..."),
 }
 #: Errors of spreadsheets in any language, such as #DIV/0! and #WERT!.
 _ERROR = re.compile(r"#\S+[!?]|#N/?[ABDV]|#GETTING_DATA", re.IGNORECASE)
 #: Words that can mean a missing value, but can also be the name of a class.
-UNKNOWN = {
+_UNKNOWN = {
     *("unknown", "missing", "not known", "not available", "no answer", "don't know", "unbekannt"),
     *("keine angabe", "inconnu", "non renseigné", "desconocido", "sconosciuto", "onbekend"),
 }
@@ -79,13 +79,11 @@ _DATE = re.compile(
     rf"|(?i:\d{{1,2}}[-. ]+{_MONTH}\.?|{_MONTH}\.?[- ]\d{{2,4}})"
 )
 #: In accounts, these characters follow a negative number: (350) and 350- mean -350.
-AFTER_NEGATIVE = (")", "-")
+_AFTER_NEGATIVE = {")", "-"}
 _WITH_REST = re.compile(
     r"(?P<start>[~≈$€£¥]|ca\.?(?= ))?\s*\(?[-+]?(?P<body>\d[\d.,' ]*?)\s*"
     r"(?P<rest>(?:[^\d\s.,][^\d]*)?)"
 )
-#: The remedy for a feature that is not a number.
-CHOOSE = "correct it, or use features=[…] to list the columns to learn from"
 
 
 class Unclear(UserError):
@@ -94,6 +92,12 @@ class Unclear(UserError):
     def __init__(self, cell: str, why: str) -> None:
         super().__init__(why)
         self.cell = cell
+
+
+class NoNumber(Unclear):
+    """A cell is not a number, or has another unit than the other cells. The message lacks the
+    remedy, which depends on what the column is used for.
+    """
 
 
 class Number(NamedTuple):
@@ -127,53 +131,44 @@ def seen(text: str) -> str:
     return unicodedata.normalize("NFC", text.translate(_UNSEEN)).strip()
 
 
-def is_missing(cell: str, others: Collection[str] = ()) -> bool:
-    """Returns whether a cell stands for a missing value.
+def is_missing(cell: str) -> bool:
+    """Returns whether programs write this text for a missing value."""
+    return cell in _MISSING or _ERROR.fullmatch(cell) is not None
 
-    others: the words in the same column. If all words are codes of two letters, ``NA`` is such a
-    code, too. ``-`` does not stand for a missing value if the column also has ``+``. ``None``
-    stands for a missing value only if the column has a word in small letters.
-    """
-    if cell in ("NA", "na") and len(others) > 1:
-        return not all(
-            len(word) == 2 and word.isalpha() and word.isupper() == cell.isupper()
-            for word in others
-        )
-    if cell == "None":
-        return any(word.islower() for word in others)
-    is_error = _ERROR.fullmatch(cell) is not None
-    return is_error or (cell in _MISSING and not (cell == "-" and "+" in others))
+
+def may_be_missing(cell: str) -> bool:
+    """Returns whether programs or people write this text for a missing value."""
+    return is_missing(cell) or cell.casefold() in _UNKNOWN
 
 
 def two_spellings(words: Iterable[str]) -> tuple[str, str] | None:
     """Returns two words that both mean yes, or both mean no, such as ``y`` and ``yes``. Returns
     None if a word means something else.
     """
-    found: dict[int, str] = {}
+    spelling: dict[int, str] = {}
     twice = None
     for word in words:
-        meant = next((i for i, those in enumerate(_TRUTHS) if word.casefold() in those), None)
-        if meant is None:
+        meaning = next((i for i, those in enumerate(_TRUTHS) if word.casefold() in those), None)
+        if meaning is None:
             return None
-        other = found.setdefault(meant, word)
-        twice = (other, word) if other != word else twice
-    if len(found) == 1 and twice and twice[0][0].lower() != twice[1][0].lower():
-        return None  # N and F can be normal and fault
+        other = spelling.setdefault(meaning, word)
+        if other.casefold() != word.casefold():
+            twice = (other, word)
     return twice
 
 
-def left_of_numbers(words: Iterable[str]) -> str | None:
-    """If the words look like numbers, but have extra text that Fluffle cannot read, returns this
-    extra text. Examples are ``12.5 mph``, ``~5.5``, ``(350)`` for -350, and ``7-``.
+def look_measured(words: Iterable[str]) -> bool:
+    """Returns whether all words are numbers with the same extra text, which Fluffle cannot read.
+    Examples are ``12.5 mph``, ``~5.5``, ``(350)`` for -350, and ``7-``.
     """
-    rests, is_measured = set(), False
+    extras = set()
+    has_fraction = False
     for word in words:
-        if (found := _WITH_REST.fullmatch(word)) is None:
-            return None
-        rests.add(found["rest"] or found["start"])
-        is_measured |= re.search(r"\d[.,]\d", found["body"]) is not None
-    rest = rests.pop()
-    return rest if not rests and (is_measured or rest in AFTER_NEGATIVE) else None
+        if (parts := _WITH_REST.fullmatch(word)) is None:
+            return False
+        extras.add(parts["rest"] or parts["start"])
+        has_fraction |= re.search(r"\d[.,]\d", parts["body"]) is not None
+    return len(extras) == 1 and (has_fraction or extras <= _AFTER_NEGATIVE)
 
 
 def is_date(cell: str) -> bool:
@@ -192,15 +187,15 @@ def number(cell: str) -> Number | None:
         return None
     if cell.endswith(OWN):
         return Number(cell[:-1], cell[:-1], "")
-    found = _PARTS.fullmatch(seen(cell).translate(_TYPED))
-    if found is None or (found["sign"] and found["inner"]) or (found["before"] and found["after"]):
+    parts = _PARTS.fullmatch(seen(cell).translate(_TYPED))
+    if parts is None or (parts["sign"] and parts["inner"]) or (parts["before"] and parts["after"]):
         return None
-    body = found["body"]
-    sign = "-" if "-" in (found["sign"], found["inner"]) else ""
-    point, comma = (_plain(sign, text) for text in (body, body.translate(_SWAPPED)))
+    sign = "-" if "-" in (parts["sign"], parts["inner"]) else ""
+    point = _plain(sign, parts["body"])
+    comma = _plain(sign, parts["body"].translate(_SWAPPED))
     if point is None and comma is None:
         return None
-    return Number(point, comma, found["before"] or found["after"] or found["letter"] or "")
+    return Number(point, comma, parts["before"] or parts["after"] or parts["letter"] or "")
 
 
 def _plain(sign: str, body: str) -> str | None:
@@ -217,70 +212,82 @@ def evidence(cells: Iterable[str]) -> set[str]:
     """Returns the decimal marks that these cells certainly use. Cells such as ``1.234``, which
     can be read with either mark, do not count.
     """
-    read = filter(None, map(number, cells))
-    return {one.marks for one in read if len(one.marks) == 1}
+    numbers = filter(None, map(number, cells))
+    return {read.marks for read in numbers if len(read.marks) == 1}
 
 
-def plain(
-    cells: Sequence[str], mark: str | None, elsewhere: Callable[[], set[str]]
-) -> tuple[list[str], str, str]:
-    """Returns the cells as numbers in Python's notation, and their unit. The third value says how
-    Fluffle has read a cell that could mean two numbers.
+class Numbers(NamedTuple):
+    """The cells of a column as numbers."""
+
+    #: Each cell in Python's notation.
+    spelled: list[str]
+    unit: str
+    #: A warning that says how a cell that could mean two numbers was read, or "".
+    doubt: str
+
+
+def plain(cells: Sequence[str], mark: str | None, elsewhere: Callable[[], set[str]]) -> Numbers:
+    """Reads the cells as numbers. Raises: Unclear for the first cell that cannot be read.
 
     cells: the different cells of one column.
     mark: the decimal mark, if the user or the file defines it. If it is None, Fluffle finds the
-    mark from the cells that can be read in only one way. elsewhere: a function that returns the
-    decimal marks in the file's other columns.
-    Raises: Unclear for the first cell that cannot be read.
+    mark from the cells that can be read in only one way.
+    elsewhere: a function that returns the decimal marks to consider if no cell shows the mark.
     """
-    read: dict[str, Number] = {}
+    numbers: dict[str, Number] = {}
     for cell in cells:
         if is_missing(cell):
-            raise Unclear(cell, f"{cell!r} is a missing value. Fill the cell or remove the row.")
-        if (one := number(cell)) is None:
+            raise NoNumber(cell, f"{cell!r} is a missing value")
+        if (read := number(cell)) is None:
             kind = "a date or a time, not a number" if is_date(cell) else "not a number"
-            raise Unclear(cell, f"{cell!r} is {kind}; {CHOOSE}")
-        read[cell] = one
-    unit, reading = _unit(read), ""
-    unclear = next((cell for cell, one in read.items() if one.unclear), None)
+            raise NoNumber(cell, f"{cell!r} is {kind}")
+        numbers[cell] = read
+    unit = _unit(numbers)
+    doubt = ""
+    unclear = next((cell for cell, read in numbers.items() if read.unclear), None)
     if mark is None and unclear is not None:
-        marks = evidence(cells) or elsewhere()
+        own_marks = evidence(cells)
+        marks = own_marks or elsewhere()
         if len(marks) != 1:
             raise Unclear(
                 unclear,
-                f"{unclear!r} is {read[unclear].point} with a decimal point, but "
-                f'{read[unclear].comma} with a decimal comma. Write decimal="." or decimal=",".',
+                f"{unclear!r} is {numbers[unclear].point} with a decimal point, but "
+                f'{numbers[unclear].comma} with a decimal comma. Write decimal="." or decimal=",".',
             )
-        mark = next(iter(marks))
-        reading = f"{unclear} is read as {read[unclear].spelled(mark)}"
+        (mark,) = marks
+        if not own_marks:
+            doubt = (
+                f"{unclear} is read as {numbers[unclear].spelled(mark)}. If it means "
+                f"{numbers[unclear].spelled(_other(mark))}, add decimal={_other(mark)!r}"
+            )
     spelled = []
-    for cell, one in read.items():
-        value = one.spelled(mark)
+    for cell, read in numbers.items():
+        value = read.spelled(mark)
         if value is None:
-            other = "," if mark == "." else "."
-            raise Unclear(
-                cell, f"{cell!r} is not a number with decimal={mark!r}. Write decimal={other!r}."
-            )
+            why = f"{cell!r} is not a number with decimal={mark!r}."
+            raise Unclear(cell, f"{why} Write decimal={_other(mark)!r}.")
         spelled.append(value)
-    return spelled, unit, reading
+    return Numbers(spelled, unit, doubt)
 
 
-def _unit(read: Mapping[str, Number]) -> str:
+def _other(mark: str | None) -> str:
+    return "," if mark == "." else "."
+
+
+def _unit(numbers: Mapping[str, Number]) -> str:
     """Returns the unit that all cells have in common. Only a currency may be missing in some cells,
     because a column must not mix 0.5 and 50 %.
     """
-    units = {one.unit: cell for cell, one in read.items()}
+    units = {read.unit: cell for cell, read in numbers.items()}
     bare = units.pop("", None)
     if not units:
         return ""
     unit, cell = next(iter(units.items()))
     if len(units) > 1:
-        why = f"another unit than {[*units.values()][1]!r}. Write all cells in the same unit."
-    elif bare is not None and not re.fullmatch(_CURRENCIES, unit):
-        why = f"a unit, but {bare!r} has no unit. Write the unit in all cells or in no cell."
-    else:
-        return unit
-    raise Unclear(cell, f"{cell!r} has {why}")
+        raise NoNumber(cell, f"{cell!r} has another unit than {[*units.values()][1]!r}")
+    if bare is not None and not re.fullmatch(_CURRENCIES, unit):
+        raise NoNumber(cell, f"{cell!r} has a unit, but {bare!r} has no unit")
+    return unit
 
 
 def alike(word: str) -> str:

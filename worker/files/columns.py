@@ -6,11 +6,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
-from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import pyarrow as pa
@@ -22,7 +21,7 @@ from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import arrow, cells
 from fluffle.worker.files.rows import example_rows
-from fluffle.worker.files.sheets import ENCODE, ColumnRequest, Sheet, same_name
+from fluffle.worker.files.sheets import ENCODE, ColumnRequest, NoRows, Sheet, same_name
 from fluffle.worker.files.understood import several, some
 
 #: The names that pandas gives to a column of row numbers. The first name is in files that pandas
@@ -36,29 +35,31 @@ _SHORTENED = re.compile(r"\d(?:[.,]\d+)?E\+\d+|\d{16}\.0", re.IGNORECASE)
 #: The number of rows in which Fluffle looks for codes that begin with a zero.
 _SAMPLE = 1000
 _CODE = re.compile(r"0[0-9]+")
-_NUMERIC = (pa.types.is_integer, pa.types.is_floating, pa.types.is_boolean, pa.types.is_decimal)
 #: The limit up to which float32 can represent all whole numbers exactly.
 _EXACT = 2**24
 #: This whole number and smaller numbers often stand for a missing value.
 _PLACEHOLDER = -9
 #: The numbers 99, 999, 9999 and so on often stand for a missing value.
 _NINES = 99
-#: The end of a message about cells that can be classes.
-_LIST = "list all classes in classes=[…]."
-_DATE = (
-    "is a date or a time, not a number or a class. If the cells are classes, list all in "
-    "classes=[…]."
-)
+#: Up to this number of different cells, a target can be classes although no cell repeats.
+_FEW_CLASSES = 12
+#: More different dates or measured values than this are not meant as classes.
+_MAX_DOUBTFUL = 100
+_AS_CLASSES = 'If the cells are classes, add target_kind="classes".'
+_TRUTHS = {"true": 1, "false": 0, "1": 1, "0": 0}
+
+
+class Values(NamedTuple):
+    """The cells of a column as an array, shape (rows,), and their unit or ""."""
+
+    array: NDArray[Any]
+    unit: str = ""
 
 
 class FileTable:
     """The examples in a table file, by column."""
 
     def __init__(self, source: str, sheet: Sheet, wanted: ColumnRequest) -> None:
-        if wanted.decimal not in (None, ".", ","):
-            raise UserError(f"decimal={wanted.decimal!r} must be '.' or ','")
-        #: How Fluffle has read cells that can have two meanings.
-        self.readings: list[str] = [*sheet.notes]
         self.source = source
         self.sheet = sheet
         self.wanted = wanted
@@ -69,18 +70,20 @@ class FileTable:
             self._alike.setdefault(same_name(name), []).append(place)
         self._named = {self._place(name) for name in wanted.named}
         #: The rows of the sheet that are examples.
-        self.rows, others = example_rows(sheet)
+        self.rows, others = example_rows(sheet, wanted.keep_totals)
         #: The number of rows that are not examples, by kind.
         self.left_out = sheet.left_out + Counter(others)
+        #: Warnings about cells that can have two meanings.
+        self.doubts: list[str] = [*sheet.doubts]
         if not len(self.rows):
-            raise UserError(f"{source} has no rows")
-        places = [self._place(name) for name in (*wanted.targets, *(wanted.features or ()))]
-        for place in places:
-            if places.count(place) > 1:
-                raise UserError(
-                    f"target= and features= together name the column {sheet.names[place]!r} twice. "
-                    "Remove one of these names."
-                )
+            raise NoRows(f"{source} has no rows")
+        targets = [*map(self._place, wanted.targets)]
+        places = Counter([*targets, *map(self._place, wanted.features or ())])
+        if twice := [sheet.names[place] for place, count in places.items() if count > 1]:
+            self.doubts.append(f"target= and features= together name {some(twice)} twice")
+        is_classes = wanted.classes is not None or wanted.target_kind == "classes"
+        #: The places of the columns that are read as numbers.
+        self._numeric = set() if is_classes else {*targets}
 
     def __getitem__(self, name: str) -> Column:
         """Returns this column. Raises: UserError if the file has none or several."""
@@ -88,53 +91,83 @@ class FileTable:
 
     def features(self) -> tuple[list[str], list[str]]:
         """Returns the columns to learn from, and a list of the other columns that are left out."""
-        chosen = self.wanted.features
-        found, left_out, empty, unused = [], [], [], []
+        listed = self.wanted.features
+        features = list(listed or ())
+        left_out = []
+        empty = []
+        unused = []
         for place, name in enumerate(self.sheet.names):
             column = Column(self, place)
             if place in self._named:
                 continue
             if column.is_empty():
                 empty.append(name)
-            elif name in self.sheet.index and not _INDEX.fullmatch(name):
-                left_out.append(f"column {name} (pandas' index)")
-            elif _INDEX.fullmatch(name) or (_UNNAMED.fullmatch(name) and column.has_row_numbers()):
-                left_out.append(f"column {name or place + 1} (row numbers)")
-            elif not name and not place and column.has_row_names():
-                left_out.append("column 1 (row names)")
-            elif chosen is not None:
+            elif not self.wanted.keep_index and (index := column.kind_of_index()):
+                left_out.append(f"column {name or place + 1} ({index})")
+            elif listed is not None or name in self.sheet.from_folders:
                 unused.append(name or str(place + 1))
-            elif not name:
-                raise UserError(
-                    f"{self.source}: column {place + 1} has values but no name. Name it in the "
-                    "header, or use features=[…] to list the columns to learn from."
-                )
             else:
-                found.append(name)
+                features.append(name)
+        if "" in features and not self.wanted.keep_index:
+            self.doubts.append(
+                f"column {self.sheet.names.index('') + 1} has no name, and is read as a feature. "
+                "To leave it out, list the others in features=[…]"
+            )
         if empty:
             names = some([name for name in empty if name])
             left_out.append(several(len(empty), "empty column") + (f" ({names})" if names else ""))
         if unused:
             left_out.append(f"{several(len(unused), 'column')} ({some(unused)})")
-        return (list(chosen) if chosen is not None else found), left_out
+        return features, left_out
+
+    def use(self, features: Sequence[str]) -> None:
+        """Set the features, and leave out the rows that ``drop_rows_with`` names. Only cells of the
+        features, the targets and the client count. Raises: UserError.
+        """
+        self._numeric.update(map(self._place, features))
+        for cell in map(str, self.wanted.drop_rows_with):
+            has_cell = np.zeros(len(self.rows), bool)
+            for place in self._numeric | self._named:
+                column = arrow.cells_of(self.sheet.columns[place], self.rows)
+                has_cell |= arrow.equal_to(column, cell) | arrow.bare(column, cell + cells.OWN)
+            self.rows = self.rows[~has_cell]
+            self.left_out[f"row with {cell or 'an empty cell'}"] += int(has_cell.sum())
+        if not len(self.rows):
+            raise NoRows(f"{self.source} has no rows except those that drop_rows_with= leaves out")
+
+    def likely_marks(self, words: Sequence[str]) -> set[str]:
+        """Returns the decimal marks that are likely for cells such as 1.234 or 1,234.
+
+        Columns that are not read may contain lists or notes, such as ``1,5``. They never turn a
+        point into a thousands separator.
+        """
+        if self._marks_in_use:
+            return self._marks_in_use
+        if self.sheet.mark or not any("," in word for word in words):
+            return {"."}
+        return self._marks_in(range(len(self.sheet.columns)))
 
     @cached_property
-    def marks(self) -> set[str]:
-        """The decimal marks that the file's cells certainly use. If the cells do not show which
-        decimal mark they use, the file's delimiter determines the mark.
-        """
-        found: set[str] = set()
-        for place, column in enumerate(self.sheet.columns):
-            if arrow.is_text(column):
-                found |= cells.evidence(Column(self, place).trimmed.unique().to_pylist())
-        return found or ({self.sheet.mark} if self.sheet.mark else set())
+    def _marks_in_use(self) -> set[str]:
+        return self._marks_in(self._numeric)
+
+    def _marks_in(self, places: Iterable[int]) -> set[str]:
+        """Returns the decimal marks that the cells of these columns certainly use."""
+        marks: set[str] = set()
+        for place in places:
+            if arrow.is_text(self.sheet.columns[place]):
+                marks |= cells.evidence(Column(self, place).trimmed.unique().to_pylist())
+        return marks
 
     def _place(self, name: str) -> int:
-        found = self._places.get(name) or self._alike.get(same_name(name), [])
-        if len(found) == 1:
-            return found[0]
-        if found:
-            raise UserError(f"{self.source} has several columns with the name {name!r}")
+        places = self._places.get(name) or self._alike.get(same_name(name), [])
+        if len(places) == 1:
+            return places[0]
+        if places:
+            raise UserError(
+                f"{self.source} has several columns with the name {name!r}. Rename them, or list "
+                "other columns in features=[…]."
+            )
         near = nearest(name, self.sheet.names)
         meant = f". Did you mean {near!r}?" if near else "."
         there = " ".join(some(self.sheet.names, 20).split())
@@ -150,125 +183,154 @@ class Column:
         self._place = place
         self._name = table.sheet.names[place]
 
-    def target(self, classes: Sequence[str] | None) -> tuple[NDArray[Any], str]:
-        """Decides whether a target has numbers or classes. Returns the target and its unit. Classes
-        are text, whole numbers are int64, and other numbers are float32.
-
-        classes: the words that the user lists as classes, or None.
-        Raises: UserError if the kind is not clear.
+    def target(self) -> Values:
+        """Decides whether a target has numbers or classes. Classes are text, whole numbers are
+        int64, and other numbers are float32. Raises: UserError.
         """
-        if classes is not None:
-            return self._declared(set(map(str, classes))), ""
+        wanted = self._table.wanted
+        if wanted.classes is not None:
+            return Values(self._declared(set(map(str, wanted.classes))))
+        if wanted.target_kind == "classes":
+            return Values(self._names())
         if not arrow.is_text(self._cells):
             return self._typed()
+        if wanted.target_kind == "numbers":
+            return self._target_of_numbers()
         # Most targets are plain numbers. Only other cells are looked at one by one.
         array = self._cast(self._cells, whole=True)
-        are_codes = (array is None or array.dtype.kind == "i") and arrow.has_codes(self._cells)
-        if array is not None and not are_codes:
-            return self._finite(array), ""
+        has_codes = (array is None or array.dtype.kind == "i") and arrow.has_codes(self._cells)
+        if array is not None and not has_codes:
+            return Values(self._finite(array))
         words, rows = arrow.coded(self.trimmed)
-        are_numbers = np.array([cells.number(word) is not None for word in words])
-        for word in words:
-            if cells.is_missing(word, words):
-                is_class = word and not are_numbers.any()
-                or_listed = ", or list it in classes=[…] if it is a class." if is_class else ""
-                self._refuse_cell(word, self._missing(word) + or_listed)
-        if are_numbers.all() and are_codes:
-            self._check_codes(words)
-        elif are_numbers.all() or _are_truths(words):
-            array, unit = self._parsed(whole=True)
-            return self._finite(array), unit
-        else:
-            self._check_words(words, rows, are_numbers)
-            self._note_unknown("class")
-        return self._names(), ""
+        if "" in words:
+            self._refuse_cell("", self._missing(""))
+        if _are_truths(words):
+            return self._target_of_numbers()
+        numbers = [cells.number(word) for word in words]
+        if not all(numbers):
+            self._check_words(words, rows, np.array([*map(bool, numbers)]))
+        elif has_codes and len({word.lstrip("0") for word in words}) < len(words):
+            self._note(f"numbers with and without a zero in front are the same. {_AS_CLASSES[:-1]}")
+            return self._target_of_numbers()
+        elif not has_codes:
+            try:
+                values = self._parsed(whole=True)
+            except cells.NoNumber as error:
+                self._doubt_classes(words, error.cell, str(error))
+            else:
+                return values._replace(array=self._finite(values.array))
+        return Values(self._names())
 
-    def _typed(self) -> tuple[NDArray[Any], str]:
+    def _target_of_numbers(self) -> Values:
+        try:
+            values = self._parsed(whole=True)
+        except cells.NoNumber as error:
+            self._refuse_number(error)
+        return values._replace(array=self._finite(values.array))
+
+    def _typed(self) -> Values:
         """Returns a target that has a type in the file."""
         column = self._cells
-        if pa.types.is_temporal(column.type):
-            self._refuse(0, f"{str(column[0])!r} {_DATE}")
+        if pa.types.is_temporal(column.type) and self._table.wanted.target_kind is None:
+            words, _ = arrow.coded(column)
+            self._doubt_classes(words, words[0], f"{words[0]!r} is a date or a time")
+            return Values(self._names())
         whole = pa.types.is_integer(column.type) or pa.types.is_boolean(column.type)
         fits = column.type != pa.uint64() or compute.max(column).as_py() < 2**63
         return self.numbers(np.int64 if whole and fits else np.float32)
 
-    def _check_codes(self, words: Sequence[str]) -> None:
-        """Raises: UserError for 1 and 01, which may be one number or two codes."""
-        bare: dict[str, str] = {}
-        for word in words:
-            other = bare.setdefault(word.lstrip("0"), word)
-            if other != word:
-                self._refuse_cell(
-                    word,
-                    f"{word!r} and {other!r} can be the same number or two different codes. If "
-                    f"both mean the same number, write them in the same way, or {_LIST}",
-                )
-
     def _check_words(
         self, words: Sequence[str], rows: NDArray[Any], are_numbers: NDArray[np.bool_]
     ) -> None:
-        """Raises: UserError if the words may be dates or numbers, and not classes."""
-        other = words[int(np.argmin(are_numbers))]
-        if are_numbers.any():
-            share = f"{int(are_numbers[rows].sum()):,} of {len(rows):,} cells are"
-            why = f"{other!r} is not a number, but {share}. Correct it. If the words are classes, "
-            self._refuse_cell(other, f"{why}list all in classes=[…].")
-        if cells.is_date(other):
-            self._refuse_cell(other, f"{other!r} {_DATE}")
-        if rest := cells.left_of_numbers(words):
-            negative = rest in cells.AFTER_NEGATIVE
-            how = "write a minus before each" if negative else f"remove {rest!r}"
-            why = f"{other!r} can be a number or a class. If the cells are numbers, {how}"
-            self._refuse_cell(other, f"{why}. Otherwise, {_LIST}")
-        if two := cells.two_spellings(words):
-            why = f"{two[1]!r} is spelled {two[0]!r} in other rows. Use one spelling"
-            self._refuse_cell(two[1], f"{why}, or {_LIST}")
+        """Warn if the words may be dates or numbers, and not classes. Raises: UserError if they are
+        numbers with gaps or typing errors.
+        """
+        others = [word for word, is_number in zip(words, are_numbers, strict=True) if not is_number]
+        first = others[0]
+        if not are_numbers.any():
+            if cells.is_date(first):
+                self._doubt_classes(words, first, f"{first!r} is a date or a time")
+            elif cells.look_measured(words):
+                self._doubt_classes(words, first, f"{first!r} looks like a number with extra text")
+            return
+        if all(map(cells.may_be_missing, others)):
+            self._refuse_cell(first, f"{self._missing(first)} {_AS_CLASSES}")
+        with_number = int(are_numbers[rows].sum())
+        why = f"{first!r} is not a number, but {with_number:,} of {len(rows):,} cells are"
+        # Labels such as 0, 1, 2, 3+ repeat. A typing error is rare among many different numbers.
+        numbers = [word for word, is_number in zip(words, are_numbers, strict=True) if is_number]
+        are_grades = len(numbers) <= _FEW_CLASSES and all(map(str.isdecimal, numbers))
+        if not are_grades and len(rows) - with_number < len(numbers):
+            self._refuse_cell(first, f"{why}. {self._correct(first)} {_AS_CLASSES}")
+        self._doubt_classes(words, first, why, most=len(rows))
 
-    def numbers(self, dtype: type[np.generic] = np.float32) -> tuple[NDArray[Any], str]:
-        """Returns finite numbers, shape (rows,), and their unit. Raises: UserError."""
-        kind, unit = self._cells.type, ""
-        if arrow.is_text(self._cells):
-            # Do not trim the column first, because trimming takes longer than reading the numbers.
-            array = self._cast(self._cells, whole=False)
-            if array is None:
-                array, unit = self._parsed(whole=False)
-        elif any(is_numeric(kind) for is_numeric in _NUMERIC):
-            array = np.asarray(self._cells.to_numpy())
-        else:
+    def _doubt_classes(
+        self, words: Sequence[str], cell: str, why: str, most: int = _MAX_DOUBTFUL
+    ) -> None:
+        """Warn that the words are read as classes. Raises: UserError if hardly any word repeats, or
+        if there are more than ``most`` words.
+        """
+        if len(words) > max(_FEW_CLASSES, min(most, len(self._cells) // 2)):
+            self._refuse_cell(cell, f"{why}. Write plain numbers in one unit. {_AS_CLASSES}")
+        self._note(f'{why}. The cells are read as classes. To confirm, add target_kind="classes"')
+
+    def numbers(self, dtype: type[np.generic] = np.float32) -> Values:
+        """Returns finite numbers. Raises: UserError."""
+        if arrow.is_numeric(self._cells):
+            values = Values(np.asarray(self._cells.to_numpy()))
+        elif not arrow.is_text(self._cells):
+            kind = self._cells.type
             what = "dates" if pa.types.is_temporal(kind) else f"cells of type {kind}"
-            self._refuse(0, f"the column has {what}, not numbers; {cells.CHOOSE}")
+            self._refuse(0, f"the column has {what}, not numbers. {self._other_column()}")
+        # Do not trim the column first, because trimming takes longer than reading the numbers.
+        elif (plain := self._cast(self._cells, whole=False)) is not None:
+            values = Values(plain)
+        else:
+            try:
+                values = self._parsed(whole=False)
+            except cells.NoNumber as error:
+                self._refuse_number(error)
+        array = values.array
         if dtype is np.float32:
             self._note_what_is_lost(array)
             array = arrow.single(array)
-        return self._finite(array.astype(dtype, copy=False)), unit
+        return Values(self._finite(array.astype(dtype, copy=False)), values.unit)
 
     def clients(self) -> NDArray[np.str_]:
         """Returns the clients' names as the file spells them. Raises: UserError."""
         names = self._names()
-        unique = np.unique(names).tolist()
-        for one in unique:
-            if cells.is_missing(one, unique):
-                why = self._missing(one)
-            elif _SHORTENED.fullmatch(one):
-                why = (
-                    f"a program saved this long number as {one}, so several clients may now have "
-                    "the same name. Export the column as text."
+        for name in np.unique(names).tolist():
+            if _SHORTENED.fullmatch(name):
+                self._refuse(
+                    int(np.argmax(names == name)),
+                    f"a program saved this long number as {name}, so several clients may now have "
+                    "the same name. Export the column as text, or name another column in client=.",
                 )
-            else:
-                continue
-            self._refuse(int(np.argmax(names == one)), why)
-        self._note_unknown("client")
         return names
 
     def is_empty(self) -> bool:
         column = self._sheet.columns[self._place]
+        if self._place in self._sheet.uncomputed:
+            return False
         return bool(arrow.bare(column[:1], "").all() and arrow.bare(column, "").all())
 
-    def has_row_names(self) -> bool:
+    def kind_of_index(self) -> str:
+        """If the column only identifies the rows, returns how, such as "row numbers". Else ""."""
+        if _INDEX.fullmatch(self._name):
+            return "row numbers"
+        if self._name in self._sheet.index:
+            return "pandas' index"
+        if _UNNAMED.fullmatch(self._name) and self._has_row_numbers():
+            return "row numbers"
+        if not self._name and not self._place and self._has_row_names():
+            return "row names"
+        return ""
+
+    def _has_row_names(self) -> bool:
         """Returns whether the column has a different text in each row."""
         return arrow.is_text(self._cells) and len(self.trimmed.unique()) == len(self._cells)
 
-    def has_row_numbers(self) -> bool:
+    def _has_row_numbers(self) -> bool:
         """Returns whether the cells are unique whole numbers, or count up and restart at 0."""
         try:
             numbers = self.trimmed.cast(pa.int64()).to_numpy()
@@ -299,34 +361,25 @@ class Column:
 
     def _declared(self, classes: set[str]) -> NDArray[np.str_]:
         """Returns the classes that the user has listed. 1.0 becomes 1 if 1 is listed."""
-        names = self._names(declared=True)
+        names = self._names()
         for name in np.unique(names).tolist():
             if name not in classes and (whole := re.sub(r"\.0+$", "", name)) in classes:
                 names[names == name] = whole
         return names
 
-    def _names(self, declared: bool = False) -> NDArray[np.str_]:
-        """Returns a column as text. Raises: UserError for an empty cell or two spellings of a word.
-
-        declared: whether the user lists all classes. Two classes may then differ in letter case
-        only.
-        """
-        found, rows = arrow.coded(self.trimmed)
-        words = [cells.seen(str(word)) for word in found]
-        spelled: dict[str, str] = {}
-        # The most frequent spelling comes first.
-        for code in np.argsort(-np.bincount(rows, minlength=len(words)), kind="stable"):
-            word = words[code]
-            other = spelled.setdefault(cells.alike(word), word)
-            if not word:
-                why = self._missing(word)
-            elif self._sheet.is_code_page and not word.isascii():
+    def _names(self) -> NDArray[np.str_]:
+        """Returns a column as text. Raises: UserError for an empty or unreadable cell."""
+        if self._cells.type.num_fields:
+            self._refuse(0, f"the cells have the type {self._cells.type}. {self._other_column()}")
+        distinct, rows = arrow.coded(self.trimmed)
+        words = [*map(cells.seen, distinct)]
+        is_float = pa.types.is_floating(self._cells.type)
+        for code, word in enumerate(words):
+            if not word or (is_float and word == "nan"):
+                self._refuse(int(np.argmax(rows == code)), self._missing(""))
+            if self._sheet.is_code_page and not word.isascii():
                 why = f"{word!r} is not text in utf-8: {ENCODE}"
-            elif other != word and not declared and _is_word(word) and _is_word(other):
-                why = f"{word!r} is spelled {other!r} in other rows. Use one spelling."
-            else:
-                continue
-            self._refuse(int(np.argmax(rows == code)), why)
+                self._refuse(int(np.argmax(rows == code)), why)
         names: NDArray[np.str_] = np.array(words, np.str_)[rows]
         return names
 
@@ -348,44 +401,47 @@ class Column:
             column = compute.replace_substring(column, ",", ".")
         elif mark == "," and has("."):
             return None
-        for kind in [pa.int64(), pa.float64()] if whole else [pa.float64()]:
+        # Only the cast to whole numbers reads 0x1F.
+        for kind in [pa.int64(), pa.float64()] if whole else [pa.float64(), pa.int64()]:
             with suppress(pa.ArrowInvalid):
                 array: NDArray[Any] = column.cast(kind).to_numpy()
                 return array if array.dtype.kind == "i" else arrow.single(array)
         return None
 
-    def _parsed(self, whole: bool) -> tuple[NDArray[Any], str]:
-        """Returns the numbers in a column of text, and their unit. Raises: UserError."""
+    def _parsed(self, whole: bool) -> Values:
+        """Returns the numbers in a column of text. Raises: NoNumber; UserError."""
         if (array := self._cast(self.trimmed, whole)) is not None:
-            return array, ""
+            return Values(array)
         words, rows = arrow.coded(self.trimmed)
         if _are_truths(words):
-            return np.array([word.lower() == "true" for word in words], np.int64)[rows], ""
+            return Values(np.array([_TRUTHS[word.lower()] for word in words], np.int64)[rows])
+        table = self._table
         try:
-            numbers, unit, reading = cells.plain(
-                words, self._table.wanted.decimal, lambda: self._table.marks
-            )
+            numbers = cells.plain(words, table.wanted.decimal, lambda: table.likely_marks(words))
+        except cells.NoNumber:
+            raise
         except cells.Unclear as error:
-            self._refuse_cell(error.cell, str(error) if error.cell else self._missing(""))
-        if reading:
-            self._note(reading)
-        values = arrow.single(np.array(numbers, np.float64))
+            self._refuse_cell(error.cell, str(error))
+        if numbers.doubt:
+            self._note(numbers.doubt)
+        values = arrow.single(np.array(numbers.spelled, np.float64))
         if whole:
             with suppress(pa.ArrowInvalid):
-                values = pa.array(numbers, pa.string()).cast(pa.int64()).to_numpy()
-        return values[rows], unit
+                values = pa.array(numbers.spelled, pa.string()).cast(pa.int64()).to_numpy()
+        return Values(values[rows], numbers.unit)
 
     def _finite(self, array: NDArray[Any]) -> NDArray[Any]:
         """Returns the array. Raises: UserError for the first row with NaN or infinity."""
         if len(wrong := np.flatnonzero(~np.isfinite(array))):
             row = int(wrong[0])
-            self._refuse(row, f"{self.trimmed[row]} is not a finite 32-bit number. Correct it.")
+            cell = str(self.trimmed[row])
+            self._refuse(row, f"{cell} is not a finite 32-bit number. {self._correct(cell)}")
         self._note_placeholder(array)
         return array
 
     def _note(self, said: str) -> None:
-        """Add a note on this column for the user."""
-        self._table.readings.append(f"{self._name}: {said}")
+        """Add a warning about this column."""
+        self._table.doubts.append(f"{self._name}: {said}".replace(ascii(cells.OWN)[1:-1], ""))
 
     def _note_what_is_lost(self, array: NDArray[Any]) -> None:
         """Add a note if 007 is read as a number, or if float32 rounds two numbers to one."""
@@ -398,46 +454,66 @@ class Column:
                 exact = np.unique(self._cells.cast(pa.int64()).to_numpy())
                 same = np.flatnonzero(np.diff(arrow.single(exact)) == 0)
                 if len(same):
-                    one, other = exact[same[0]], exact[same[0] + 1]
+                    lower, upper = exact[same[0] : same[0] + 2]
                     self._note(
-                        f"{one} and {other} are the same 32-bit number. If the difference matters, "
-                        "subtract a constant from the column"
+                        f"{lower} and {upper} are the same 32-bit number. If the difference "
+                        "matters, subtract a constant from the column"
                     )
 
     def _note_placeholder(self, array: NDArray[Any]) -> None:
         """Add a note if the column has a number that often stands for a missing value. For example,
         -999 may be the only negative value, or 999 may be far above all other values.
         """
-        lowest, highest = array.min(initial=0), array.max(initial=0)
-        found = None
+        if array.dtype.kind not in "iuf":
+            return
+        lowest = array.min(initial=0)
+        highest = array.max(initial=0)
+        is_nines = highest >= _NINES and not highest % 1 and not f"{highest:.0f}".strip("9")
         if lowest <= _PLACEHOLDER and not lowest % 1 and array[array < 0].max() == lowest:
-            found = lowest
-        elif highest >= _NINES and not f"{highest:.0f}".strip("9") and not highest % 1:
-            found = highest if array[array < highest].max(initial=0) < highest / 5 else None
-        if found is not None:
-            self._note_missing(str(int(found)), int((array == found).sum()), "number")
-
-    def _note_unknown(self, kind: str) -> None:
-        """Add a note if a class or a client has a name such as "unknown"."""
-        words, rows = arrow.coded(self.trimmed)
-        for code, word in enumerate(words):
-            if str(word).casefold() in cells.UNKNOWN:
-                self._note_missing(str(word), int((rows == code).sum()), kind)
-
-    def _note_missing(self, cell: str, rows: int, kind: str) -> None:
+            placeholder = int(lowest)
+        elif is_nines and array[array < highest].max(initial=0) < highest / 5:
+            placeholder = int(highest)
+        else:
+            return
+        rows = several(int((array == placeholder).sum()), "row")
         self._note(
-            f"{cell} in {several(rows, 'row')} is read as a {kind}. If this {kind} means a missing "
-            "value, correct or remove these rows"
+            f"{placeholder} in {rows} is read as a number. If it means a missing value, add "
+            f"drop_rows_with=['{placeholder}']"
         )
 
     def _missing(self, cell: str) -> str:
-        what = f"{cell!r} is a missing value" if cell else self._sheet.empty
-        return f"{what}. Fill the cell or remove the row"
+        """Returns the message about a cell without a value."""
+        if cell:
+            return f"{cell!r} is a missing value. {self._correct(cell)}"
+        if self._place in self._sheet.uncomputed:
+            return (
+                "the formula has no stored result. Open the workbook in a spreadsheet, recalculate "
+                f"it and save it. {self._other_column()}"
+            )
+        return f"{self._sheet.empty}. {self._correct(cell)}"
+
+    def _correct(self, cell: str) -> str:
+        return f"Correct the cell, or leave out such rows with drop_rows_with=[{cell!r}]."
+
+    def _other_column(self) -> str:
+        """Returns the remedy that does without this column."""
+        wanted = self._table.wanted
+        if same_name(self._name) in map(same_name, wanted.targets):
+            return "To learn another column, change target=."
+        if wanted.client and same_name(self._name) == same_name(wanted.client):
+            return "To use another column, change client=."
+        return "To leave the column out, list the others in features=[…]."
+
+    def _refuse_number(self, error: cells.NoNumber) -> NoReturn:
+        """Raises: UserError for a cell that had to be a number."""
+        if cells.is_missing(error.cell):
+            self._refuse_cell(error.cell, self._missing(error.cell))
+        self._refuse_cell(error.cell, f"{error}. Correct it. {self._other_column()}")
 
     def _refuse_cell(self, cell: str, why: str) -> NoReturn:
         """Raises: UserError for the first row that has this cell."""
-        rows = np.flatnonzero(compute.equal(self.trimmed, cell).to_numpy())
-        self._refuse(int(rows[0]) if len(rows) else 0, why)
+        words, rows = arrow.coded(self.trimmed)
+        self._refuse(int(np.argmax(rows == words.index(cell))), why)
 
     def _refuse(self, row: int, why: str) -> NoReturn:
         where = self._sheet.place(int(self._table.rows[row]))
@@ -446,36 +522,4 @@ class Column:
 
 
 def _are_truths(words: Sequence[str]) -> bool:
-    return {word.lower() for word in words} <= {"true", "false"}
-
-
-def check_spelling(column: str, names: Mapping[Path, NDArray[np.str_]]) -> None:
-    """Check that no class or client is spelled differently in two files. Raises: UserError.
-
-    names: the cells of this column in each file.
-    """
-    spelled: dict[str, str] = {}
-    where: dict[str, Path] = {}
-    two = None
-    for file, words in names.items():
-        for word in np.unique(words).tolist():
-            other = spelled.setdefault(cells.alike(word), word)
-            where.setdefault(word, file)
-            if other != word and where[other] != file and _is_word(word) and _is_word(other):
-                two = two or (other, word)
-    if two := two or cells.two_spellings(where):
-        raise UserError(
-            f"column {column!r}: {two[1]!r} in {where[two[1]]} is spelled {two[0]!r} in "
-            f"{where[two[0]]}. Use one spelling."
-        )
-
-
-def _is_word(text: str) -> bool:
-    """Returns whether letter case has no meaning in this word, as in North, NORTH and north.
-
-    In codes such as a1 and A1, letter case may have a meaning. The number 7.0 counts as a word.
-    """
-    if re.fullmatch(r"\d+(?:\.0+)?", text) or cells.is_date(text):
-        return True
-    runs = re.findall(r"[^\W\d_]+", text)
-    return len("".join(runs)) > 2 and all(r.islower() or r.isupper() or r.istitle() for r in runs)
+    return all(word.lower() in _TRUTHS for word in words)

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from fluffle.base.errors import needs
 from fluffle.schemas import UserError
-from fluffle.worker.files import check_clients, folders_in, inside
-from fluffle.worker.files.understood import line, numbers_of, passed_over, several
-from fluffle.worker.tasks.client_data import ClientData
-from fluffle.worker.tasks.declared import numbered
+from fluffle.worker.files.folders import (
+    Patterns,
+    check_clients,
+    folders_in,
+    inside,
+    of_other_format,
+)
+from fluffle.worker.files.understood import line, numbers_of, passed_over, several, shortened
+from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
+from fluffle.worker.tasks.declared import ClassOrder, check_class_order, numbered
 
 _SHOWN_ENDINGS = ".png, .jpg, .jpeg, .tif, .bmp, .gif, .webp"
 
@@ -26,107 +33,178 @@ def read_images(
     color_mode: Literal["rgb", "grayscale"] = "rgb",
     by_client: bool = False,
     classes: Sequence[str] | None = None,
+    class_order: ClassOrder = "value",
+    files: str | Sequence[str] | None = None,
+    background: str | None = "auto",
+    rotate: bool = True,
+    max_value: float | None = None,
 ) -> ClientData:
     """Reads images from ``folder/CLASS/IMAGE``. If ``by_client`` is True, reads them from
     ``folder/CLIENT/CLASS/IMAGE``.
 
     size: (height, width) to which every image is scaled.
     classes: the classes in the order of their numbers. Default: the sorted names of the folders.
-        Numbers are sorted by value (1, 2, 10). Sites that read their own folders must give
-        ``classes``.
+        Sites that read their own folders must give ``classes``.
+    class_order: "value" sorts classes that are numbers as 1, 2, 10, and "text" as 1, 10, 2.
+    files: the pictures to read, as patterns: "*.tif", or "!*_mask.png" to leave some out. Default:
+        the PNG, JPEG, BMP, GIF and WebP files. In a folder that has none of these: all pictures.
+    background: the colour behind transparent parts, such as "black". None keeps the colours that
+        the file stores there. Default: white, or black for a picture that would then be all white.
+    rotate: whether to rotate images by their EXIF data, as a viewer does.
+    max_value: the value of white in images with more than 8 bits, such as 4095. Default: 65535.
     x has shape (images, height, width, 3), or (images, height, width, 1) for grayscale, with uint8
     values from 0 to 255. y has the number of each image's class, int32.
-    Images look as in a viewer: they are rotated by their EXIF data, and transparent parts are
-    white. Only the first page of an image is read. Files that are not pictures are left out, and
-    listed in ``ClientData.understood``.
+    Only the first page of an image is read. ``ClientData.understood`` lists what is left out.
     Raises: UserError.
     """
     if color_mode not in ("rgb", "grayscale"):
         raise UserError(f"color_mode={color_mode!r} must be 'rgb' or 'grayscale'")
     _check_size(size)
+    check_class_order(class_order)
     with needs("data", "reading images needs Pillow"):
         from fluffle.worker.files.pixels import Pixels
-    top = Path(folder)
-    check_clients([path for path in inside(top) if path.is_dir()])
-    clients = folders_in(top) if by_client else [top]
-    pictures, folders, others = _found(top, clients, by_client)
-    if classes is None:
-        _check_names(folders)
-    if not pictures:
-        empty = next(iter(folders.values()))
-        raise UserError(f"{empty} has no file that ends with {_SHOWN_ENDINGS}")
     height, width = map(int, size)
-    pixels = Pixels((height, width), color_mode)
+    pixels = Pixels((height, width), color_mode, background, rotate, max_value)
+    top = Path(folder)
+    contents = _Contents(top, by_client, Patterns.of(files))
+    if not contents.patterns.included and (by_client or classes is None):
+        check_clients([path for path in inside(top) if path.is_dir()], _read_each_part)
+    contents.search()
+    pictures = contents.pictures
     x = pixels.room_for(len(pictures), top)
-    for i, (file, _, _) in enumerate(pictures):
-        x[i] = pixels.of(file)
+    for index, picture in enumerate(pictures):
+        x[index] = pixels.of(picture.file)
     pixels.check_depth()
     # Compare only the names, since a client may lack a class.
-    labels = np.array([label for _, _, label in pictures])
-    y, known = numbered(labels, classes, str(folder), folders)
-    owners = np.array([c for _, c, _ in pictures], np.int32) if by_client else None
-    names = tuple(client.name for client in clients) if by_client else ()
+    labels = np.array([picture.label for picture in pictures])
+    y, known = numbered(labels, classes, str(folder), contents.classes, order=class_order)
     kind = "grey" if color_mode == "grayscale" else "in colour"
-    parts = [
+    facts = [
         f"{several(len(x), 'picture')} of {height} × {width}, {kind}",
         numbers_of(known, "folder"),
-        *([f"{several(len(names), 'client')} by folder"] if by_client else []),
     ]
+    owners = None
+    number_of: dict[str, int] = {}
+    doubts = [*of_other_format(contents.of_other_format), *pixels.doubts()]
+    if by_client:
+        numbers = [number_of.setdefault(picture.client, len(number_of)) for picture in pictures]
+        owners = np.array(numbers, np.int32)
+        facts.append(f"{several(len(number_of), 'client')} by folder")
+        doubts += doubts_about_empty([c.name for c in folders_in(top) if c.name not in number_of])
+    if classes is None:
+        doubts += _doubts_about_names(contents.classes)
+    shown = shortened(doubts)
     pages = [f"further pages of {file.name}" for file in pixels.with_pages]
-    said = line(top.resolve().name, parts, passed_over([*others, *pages]))
-    return ClientData(x, y, owners, names, known, said)
+    left_out = passed_over([*map(contents.name_of, contents.left_out), *pages])
+    understood = line(top.resolve().name, [*facts, *shown], left_out)
+    return ClientData(x, y, owners, tuple(number_of), known, understood, doubts=shown)
 
 
-def _found(
-    top: Path, clients: Sequence[Path], by_client: bool
-) -> tuple[list[tuple[Path, int, str]], dict[str, Path], list[str]]:
-    """Returns what the clients' folders contain: each picture with its client's number and its
-    class; the first folder of each class, which may be empty; and the files that are not pictures.
+class _Picture(NamedTuple):
+    file: Path
+    client: str
+    label: str
 
-    Raises: UserError if the pictures are not in folders of classes.
-    """
-    from fluffle.worker.files.pixels import is_picture
 
-    pictures: list[tuple[Path, int, str]] = []
-    classes: dict[str, Path] = {}
-    others = [path for path in inside(top) if by_client and not path.is_dir()]
-    for number, client in enumerate(clients):
+@dataclass
+class _Contents:
+    """The pictures in the folders of clients and classes, and the files that are left out."""
+
+    top: Path
+    by_client: bool
+    patterns: Patterns
+    pictures: list[_Picture] = field(default_factory=list)
+    #: The first folder of each class. The folder may be empty.
+    classes: dict[str, Path] = field(default_factory=dict)
+    left_out: list[Path] = field(default_factory=list)
+    #: The names of the pictures that are left out only because of their format.
+    of_other_format: list[str] = field(default_factory=list)
+
+    def search(self) -> None:
+        """Find the pictures. Raises: UserError if they are not in folders of classes."""
+        if self.by_client:
+            self.left_out += [path for path in inside(self.top) if not path.is_dir()]
+            for client in folders_in(self.top):
+                if inside(client):
+                    self._add_client(client)
+        else:
+            self._add_client(self.top)
+        if self.pictures:
+            return
+        if any(self.patterns):
+            raise UserError(f"no picture in {self.top} fits the patterns in files=")
+        empty = next(iter(self.classes.values()), self.top)
+        raise UserError(f"{empty} has no file that ends with {_SHOWN_ENDINGS}")
+
+    def name_of(self, path: Path) -> str:
+        name = path.relative_to(self.top).as_posix()
+        return f"{name}/" if path.is_dir() else name
+
+    def _add_client(self, client: Path) -> None:
+        from fluffle.worker.files.pixels import is_picture
+
         files = [path for path in inside(client) if not path.is_dir()]
         if len(files) == len(inside(client)) and any(map(is_picture, files)):
-            or_else = f", or omit by_client=True if {client.name} is a class" * by_client
-            raise UserError(
-                f"{client} contains images, but no folders. Create a folder for each class, "
-                f"{client}/CLASS, and move the images of the class into its folder{or_else}"
+            remedy = (
+                f"Create a folder for each class, {client}/CLASS, and move the images of the "
+                "class into its folder"
             )
+            if self.by_client:
+                remedy += f", or omit by_client=True if {client.name} is a class"
+            raise UserError(f"{client} contains images, but no folders. {remedy}")
         for folder in folders_in(client):
-            classes.setdefault(folder.name, folder)
-            paths = inside(folder)
-            own = {path for path in paths if not path.is_dir() and is_picture(path)}
-            if paths and not own:
-                deeper = any(path.is_dir() for path in paths) and not by_client
-                way = (
-                    f". If the path of an image is {top}/CLIENT/CLASS/IMAGE, write by_client=True."
+            self.classes.setdefault(folder.name, folder)
+            chosen = self._choose(folder)
+            for path in inside(folder):
+                if path in chosen:
+                    self.pictures.append(_Picture(path, client.name, folder.name))
+                else:
+                    self.left_out.append(path)
+        self.left_out += files
+
+    def _choose(self, folder: Path) -> set[Path]:
+        """Returns the pictures to read in the folder of a class. Raises: UserError."""
+        from fluffle.worker.files.pixels import is_picture, is_special
+
+        paths = inside(folder)
+        pictures = [path for path in paths if not path.is_dir() and is_picture(path)]
+        if paths and not pictures:
+            remedy = "Remove the folder."
+            if any(path.is_dir() for path in paths) and not self.by_client:
+                remedy = (
+                    f"If the path of an image is {self.top}/CLIENT/CLASS/IMAGE, write "
+                    "by_client=True."
                 )
-                raise UserError(
-                    f"{folder} has no file that ends with {_SHOWN_ENDINGS}{way * deeper}"
-                )
-            pictures += [(path, number, folder.name) for path in paths if path in own]
-            others += [path for path in paths if path not in own]
-        others += files
-    return pictures, classes, [f"{p.relative_to(top)}{'/' * p.is_dir()}" for p in others]
+            raise UserError(f"{folder} has no file that ends with {_SHOWN_ENDINGS}. {remedy}")
+        pictures = [file for file in pictures if not self.patterns.excludes(file)]
+        if self.patterns.included:
+            return set(filter(self.patterns.includes, pictures))
+        # Beside photos, files of other formats are usually masks, raw files or drawings.
+        special = [*filter(is_special, pictures)]
+        if len(special) == len(pictures):
+            return set(pictures)
+        self.of_other_format += map(self.name_of, special)
+        return set(pictures).difference(special)
 
 
-def _check_names(classes: Mapping[str, Path]) -> None:
-    """Check that all clients spell the name of a class in the same way. Raises: UserError."""
-    ways: dict[str, list[Path]] = {}
+def _read_each_part(training: Path) -> str:
+    return (
+        f"Read each part separately, beginning with {training}. If they are clients or classes, "
+        'write files="*".'
+    )
+
+
+def _doubts_about_names(classes: Mapping[str, Path]) -> Iterator[str]:
+    """Yields a warning if two clients spell the name of a class differently."""
+    spellings: dict[str, list[Path]] = {}
     for name, folder in classes.items():
-        ways.setdefault(name.strip().casefold(), []).append(folder)
-    for first, *others in ways.values():
+        spellings.setdefault(name.strip().casefold(), []).append(folder)
+    for first, *others in spellings.values():
         if others and others[0].parent != first.parent:  # two names in one folder are intended
-            raise UserError(
-                f"{first} and {others[0]} would be two classes, but their names differ only in "
-                "capital letters or blanks. If both folders are one class, give them the same "
-                "name. Otherwise, list both in classes=[…]."
+            yield (
+                f"{first.parent.name}/{first.name} and {others[0].parent.name}/{others[0].name} "
+                "are read as two classes. If they are one, give the folders the same name. To "
+                "confirm, list both in classes=[…]"
             )
 
 

@@ -34,29 +34,43 @@ _Read = list[list[cells.Number | None]]
 _MAX_SUMMARY_ROWS = 8
 
 
-def example_rows(sheet: Sheet) -> tuple[NDArray[np.int64], dict[str, int]]:
-    """Returns the rows that are examples, and the number of other rows of each kind."""
+def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], dict[str, int]]:
+    """Returns the rows that are examples, and the number of other rows of each kind.
+
+    keep_totals: whether rows that look like totals are examples.
+    """
     rows = np.arange(len(sheet.columns[0]))
     empty = _like(sheet, rows, [""] * len(sheet.names))
     rows = np.delete(rows, empty)
     heads = _like(sheet, rows, sheet.names)
-    rows = np.setdiff1d(rows, heads) if len(heads) else rows
+    if len(heads) and _could_be_example(sheet.names):
+        sheet.doubts.append(f"{sheet.place(int(heads[0]))} equals the header, and is read as a row")
+        heads = heads[:0]
+    if len(heads):
+        rows = np.setdiff1d(rows, heads)
     first = _cells(sheet, rows[0]) if len(rows) else []
-    units = _is_units(first)
+    units = int(_is_units(first))
     rows = rows[units:]
     notes = _notes(sheet, rows) if sum(map(bool, first)) > 2 else 0
     rows = rows[: len(rows) - notes]
-    groups = _subtotals(sheet, rows) if len(rows) else rows
-    rows = np.setdiff1d(rows, groups)
-    totals = _statistics(sheet, rows) or int(len(rows) > 1 and _is_total(sheet, rows))
     left_out = {
         "empty row": len(empty),
         "repeated header": len(heads),
-        "row of units": int(units),
+        "row of units": units,
         "footnote": notes,
-        "total row": totals + len(groups),
     }
+    if keep_totals or not len(rows):
+        return rows, left_out
+    groups = _subtotals(sheet, rows)
+    rows = np.setdiff1d(rows, groups)
+    totals = _statistics(sheet, rows) or int(len(rows) > 1 and _is_total(sheet, rows))
+    left_out["total row"] = totals + len(groups)
     return rows[: len(rows) - totals], left_out
+
+
+def _could_be_example(names: list[str]) -> bool:
+    """Returns whether a header has only numbers, as pandas writes it for columns without names."""
+    return bool(names[0]) and all(cells.number(name) for name in names if name)
 
 
 def _like(sheet: Sheet, rows: NDArray[np.int64], texts: list[str]) -> NDArray[np.int64]:
@@ -70,8 +84,7 @@ def _like(sheet: Sheet, rows: NDArray[np.int64], texts: list[str]) -> NDArray[np
 
 def _cells(sheet: Sheet, row: np.int64) -> list[str]:
     """Returns a row's cells as text."""
-    found = (column[int(row)].as_py() for column in sheet.columns)
-    return ["" if cell is None else str(cell).strip() for cell in found]
+    return [arrow.texts(column.slice(int(row), 1))[0].strip() for column in sheet.columns]
 
 
 def _is_units(row: list[str]) -> bool:
@@ -126,7 +139,8 @@ def _subtotals(sheet: Sheet, rows: NDArray[np.int64]) -> NDArray[np.int64]:
     without_rows = places[np.diff(places, prepend=-1) == 1]
     if (without_rows < len(rows) - 1).any():
         return rows[:0]
-    groups, start = [], 0
+    groups = []
+    start = 0
     for place in places.tolist():
         if place > start:
             if not _is_sum(_read(sheet, rows[start : place + 1])):
@@ -142,24 +156,21 @@ def _label(row: list[str]) -> str:
 
 
 def _read(sheet: Sheet, rows: NDArray[np.int64]) -> _Read:
-    return [
-        [cells.number(str(cell)) for cell in column.take(rows).to_pylist()]
-        for column in sheet.columns
-    ]
+    return [[*map(cells.number, arrow.texts(column.take(rows)))] for column in sheet.columns]
 
 
 def _numbers(read: _Read) -> Iterator[list[NDArray[np.float64]]]:
     """Yields the columns that can be numbers with a decimal point, then those with a comma."""
     for mark in ".,":
-        spelled = [[one and one.spelled(mark) for one in column] for column in read]
+        spelled = [[cell and cell.spelled(mark) for cell in column] for column in read]
         yield [np.array(column, np.float64) for column in spelled if None not in column]
 
 
 def _is_sum(read: _Read) -> bool:
     """Returns whether the last cell of each column of numbers is the sum of the other cells."""
     for columns in _numbers(read):
-        if columns and all(np.isclose(one[:-1].sum(), one[-1]) for one in columns):
-            return any(one[-1] for one in columns)
+        if columns and all(np.isclose(column[:-1].sum(), column[-1]) for column in columns):
+            return any(column[-1] for column in columns)
     return False
 
 
@@ -177,7 +188,8 @@ def _is_statistic(column: NDArray[np.float64]) -> bool:
 
 def _sums_up(column: NDArray[np.float64]) -> bool:
     """Returns whether the last cell is the sum or the mean of the other cells."""
-    others, last = column[:-1], column[-1]
+    others = column[:-1]
+    last = column[-1]
     known = [others.sum(), others.mean()]
     return bool(last and last not in others and np.isclose(known, last).any())
 
@@ -186,7 +198,8 @@ def _is_total(sheet: Sheet, rows: NDArray[np.int64]) -> bool:
     """Returns whether the last row contains totals. In such a row, the first cell with text has a
     word such as ``total``. Also, at least one cell is missing, or is the sum or mean of its column.
     """
-    first, last = _cells(sheet, rows[0]), _cells(sheet, rows[-1])
+    first = _cells(sheet, rows[0])
+    last = _cells(sheet, rows[-1])
     label = next((place for place, cell in enumerate(last) if cell), 0)
     if not _TOTAL.fullmatch(_label(last)):
         return False
@@ -194,5 +207,5 @@ def _is_total(sheet: Sheet, rows: NDArray[np.int64]) -> bool:
         return False  # the word occurs in other rows, too
     lacks = any(not cell and above for cell, above in zip(last, first, strict=True))
     return lacks or any(
-        _sums_up(one) for columns in _numbers(_read(sheet, rows)) for one in columns
+        _sums_up(column) for columns in _numbers(_read(sheet, rows)) for column in columns
     )

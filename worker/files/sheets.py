@@ -7,12 +7,21 @@ import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal, NamedTuple
+
+from fluffle.schemas import UserError
+from fluffle.worker.tasks.declared import ClassOrder, check_class_order
 
 #: The largest number of records above the table, such as a title and comments.
 _ABOVE = 100
 #: The remedy for text that is not in UTF-8.
 ENCODE = "save the file as UTF-8, or name its encoding, such as encoding='cp1252'"
+
+TargetKind = Literal["classes", "numbers"]
+
+
+class NoRows(UserError):
+    """A table has no examples. In a folder, the other files are still read."""
 
 
 @dataclass(slots=True)
@@ -35,25 +44,60 @@ class Sheet:
     is_code_page: bool = False
     #: The message for an empty cell.
     empty: str = "the cell is empty"
-    #: What users should know about how the table was read.
-    notes: list[str] = field(default_factory=list)
+    #: Warnings about how the table was read.
+    doubts: list[str] = field(default_factory=list)
+    #: The places of the columns whose empty cells are formulas that were never computed.
+    uncomputed: frozenset[int] = frozenset()
+    #: The columns that are not in the file, but in the names of its folders.
+    from_folders: frozenset[str] = frozenset()
 
 
-@dataclass
+@dataclass(kw_only=True)
 class ColumnRequest:
-    """The columns that the user has named, and the decimal mark of their cells."""
+    """The arguments of ``read_csv`` that say which cells to read, and how."""
 
     target: str | Sequence[str]
     client: str | None
     features: Sequence[str] | None
     classes: Sequence[str] | None
     decimal: str | None
+    target_kind: TargetKind | None
+    class_order: ClassOrder
+    drop_rows_with: Sequence[str]
+    keep_index: bool
+    keep_totals: bool
 
     def __post_init__(self) -> None:
         if isinstance(self.features, str):
             self.features = [self.features]
+        if isinstance(self.drop_rows_with, str):
+            self.drop_rows_with = [self.drop_rows_with]
         self.targets = [self.target] if isinstance(self.target, str) else list(self.target)
-        self.named = [*self.targets, *filter(None, [self.client]), *(self.features or ())]
+        if not self.targets:
+            raise UserError("target= is empty. Name the column to learn.")
+        if self.decimal not in (None, ".", ","):
+            raise UserError(f"decimal={self.decimal!r} must be '.' or ','")
+        if self.target_kind not in (None, "classes", "numbers"):
+            raise UserError(f"target_kind={self.target_kind!r} must be 'classes' or 'numbers'")
+        if self.target_kind == "numbers" and self.classes is not None:
+            raise UserError("a target of numbers has no classes. Omit classes= or target_kind=.")
+        if self.target_kind == "classes" and not isinstance(self.target, str):
+            raise UserError("several targets are always numbers. Omit target_kind=.")
+        check_class_order(self.class_order)
+
+    @property
+    def named(self) -> list[str]:
+        """The names of all columns that the user has named."""
+        return [*self.targets, *filter(None, [self.client]), *(self.features or ())]
+
+
+class Header(NamedTuple):
+    """The record with the names of the columns."""
+
+    place: int
+    names: list[str]
+    #: Whether the header has all wanted names.
+    fits: bool
 
 
 def same_name(name: str) -> str:
@@ -62,9 +106,8 @@ def same_name(name: str) -> str:
     return " ".join(words.strip("#\ufeff\u200b ").split())
 
 
-def header(records: Iterable[Sequence[str]], wanted: Sequence[str]) -> tuple[int, list[str], bool]:
-    """Returns the header's place among the records, the header's cells, and whether the header has
-    all wanted names.
+def header(records: Iterable[Sequence[str]], wanted: Sequence[str]) -> Header:
+    """Finds the header among the records.
 
     The header is the first record with all these names. If no record has all names, the header is
     the first record that is about as long as the longest record. A title above the table has fewer
@@ -75,12 +118,12 @@ def header(records: Iterable[Sequence[str]], wanted: Sequence[str]) -> tuple[int
     for place, cells in enumerate(itertools.islice(records, _ABOVE)):
         names = {same_name(cell) for cell in cells}
         if needed <= names and len(names - {""}) > 1:  # one cell may be a title
-            return place, list(cells), True
+            return Header(place, list(cells), fits=True)
         first.append(list(cells))
     if not first:
-        return 0, [], False
+        return Header(0, [], fits=False)
     filled = [sum(bool(cell.strip()) for cell in cells) for cells in first]
     # pandas saves its row numbers in a column without a name.
     usual = max(1, max(filled) - 1)
     place = next((i for i, count in enumerate(filled) if count >= usual), 0)
-    return place, first[place], False
+    return Header(place, first[place], fits=False)

@@ -6,8 +6,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -16,9 +15,20 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import needs, printable
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import ArrowColumn
-from fluffle.worker.files import files_in
-from fluffle.worker.files.sheets import ColumnRequest, Sheet, same_name
+from fluffle.worker.files.folders import (
+    Choice,
+    Patterns,
+    check_clients,
+    choose_files,
+    inside,
+    packed,
+    parts_of_data_set,
+    read_each_part,
+    stem_of,
+)
+from fluffle.worker.files.names import doubts_about, without_point_zero
+from fluffle.worker.files.partitioned import cells_in_path, partitioned_paths
+from fluffle.worker.files.sheets import ColumnRequest, NoRows, Sheet, TargetKind, same_name
 from fluffle.worker.files.understood import (
     counts_rows,
     is_code_of,
@@ -26,27 +36,26 @@ from fluffle.worker.files.understood import (
     numbers_of,
     passed_over,
     several,
+    shortened,
     some,
 )
-from fluffle.worker.tasks.client_data import ClientData
-from fluffle.worker.tasks.declared import PART, check_declared, numbered
+from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
+from fluffle.worker.tasks.declared import ClassOrder, check_declared, numbered
 
 if TYPE_CHECKING:
     from fluffle.worker.files.columns import FileTable
 
-_PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
-#: The endings of tables. If a client has two files, the one whose ending comes first is read.
-_ENDINGS = (".csv", ".tsv", ".tab", ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+_TEXTS = (".csv", ".tsv")
+_WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+#: The endings of tables, in groups. Of a folder, only the first group that occurs is read.
+_TABLES = (_TEXTS, (".tab", *packed([*_TEXTS, ".tab"])), _WORKBOOKS, packed(_WORKBOOKS))
+_PARQUET = ((".parquet",), (".pq", *packed([".parquet", ".pq"])))
 #: Files in which Spark and Dask save one table: part-00000-5f1….parquet, part.0.parquet.
 _PIECE = re.compile(r"part(?:-\d{5}\b|\.\d+$).*")
-#: The largest number of notes on cells in ``understood``.
-_NOTES = 5
 #: With fewer rows, two files often happen to have the same rows.
 _COPIED = 3
 #: With fewer rows, it is normal that many rows have their own class.
 _FEW = 8
-#: Plurals for ``understood`` that are not made by adding an s at the end.
-_PLURALS = {"line above the header": "lines above the header", "row of units": "rows of units"}
 
 
 def read_csv(
@@ -60,6 +69,13 @@ def read_csv(
     decimal: str | None = None,
     encoding: str | None = None,
     sheet: str | None = None,
+    target_kind: TargetKind | None = None,
+    class_order: ClassOrder = "value",
+    drop_rows_with: Sequence[str] = (),
+    keep_index: bool = False,
+    keep_totals: bool = False,
+    files: str | Sequence[str] | None = None,
+    by_file: bool | None = None,
 ) -> ClientData:
     """Reads examples from a CSV file or a workbook, or from a folder with one such file for each
     client.
@@ -72,22 +88,33 @@ def read_csv(
         the same meaning at all sites.
     delimiter, decimal, encoding: such as ";", "," and "cp1252"; default: found in the file.
     sheet: the workbook's sheet. Default: the sheet that has the columns.
-
-    **The targets are numbers** if each cell is a number, or if all cells are true or false. Numbers
-    may be written ``1,234.5``, ``1.234,5``, ``1 234``, ``210 EUR`` or ``5 kg`` (in one unit).
-    **The targets are words** if no cell is a number, or if numbers begin with zeros, as in postal
-    codes. Other cells are refused, and the error names their line. Such cells are numbers among
-    words, numbers in an unknown unit (``12.5 mph``), dates, and missing values (an empty cell,
-    ``NA``, ``n/a``, ``?``, ``-``). If such cells are meant as words, list them in ``classes``.
-    ``1.234`` and ``1,234`` can each be a number near 1 or a number above 1,000. The decimal mark
-    then comes from ``decimal``, another cell or the file's delimiter. If commas separate the
-    columns, the point is the decimal mark.
+    target_kind: "classes" or "numbers". Default: numbers if each cell is a number such as
+        ``1,234.5`` or ``5 kg``, or true or false. Codes such as ``007`` and words are classes.
+    class_order: "value" sorts classes that are numbers as 1, 2, 10, and "text" as 1, 10, 2.
+    drop_rows_with: cells such as ["", "NA"]. A row is left out if a column that is read has one.
+    keep_index: whether row numbers and pandas' index are features.
+    keep_totals: whether rows that look like totals are examples.
+    files: the files to read in a folder, as patterns: "*.xlsx", or "!notes.csv" to leave one out.
+        Default: the .csv and .tsv files; if there are none, packed tables; or else workbooks.
+    by_file: whether each file of a folder is a client. Default: yes, unless ``client`` is given or
+        the files are pieces of one table, as Spark and Dask save them.
 
     The file may be packed (.gz, .zip). A title, comments, empty rows and rows of totals are left
-    out, and ``ClientData.understood`` names them. x has shape (rows, features), float32.
-    Raises: UserError.
+    out. ``ClientData.understood`` names them, and warns of cells that can have two meanings.
+    x has shape (rows, features), float32. Raises: UserError.
     """
-    wanted = ColumnRequest(target, client, features, classes, decimal)
+    wanted = ColumnRequest(
+        target=target,
+        client=client,
+        features=features,
+        classes=classes,
+        decimal=decimal,
+        target_kind=target_kind,
+        class_order=class_order,
+        drop_rows_with=drop_rows_with,
+        keep_index=keep_index,
+        keep_totals=keep_totals,
+    )
 
     def read(file: Path) -> Sheet:
         from fluffle.worker.files.texts import read_text
@@ -95,16 +122,18 @@ def read_csv(
         from fluffle.worker.files.workbooks import read_workbook
 
         data = unpacked(file)
+        named = [name for name in wanted.named if name not in source.cells_in_path(file)]
         if is_workbook(data):
-            return read_workbook(str(file), data, wanted.named, sheet)
+            return read_workbook(str(file), data, named, sheet)
         if sheet is not None and file == Path(path):
             raise UserError(f"{file} is not a workbook. Omit sheet=")
         try:
-            return read_text(str(file), data, wanted.named, delimiter, encoding)
+            return read_text(str(file), data, named, delimiter, encoding)
         except csv.Error as error:
             raise UserError(f"{file}, {error}") from None
 
-    return _read(Path(path), _ENDINGS, wanted, read)
+    source = _source(Path(path), _TABLES, wanted, files, by_file)
+    return _read(source, wanted, read)
 
 
 def read_parquet(
@@ -115,37 +144,92 @@ def read_parquet(
     features: Sequence[str] | None = None,
     classes: Sequence[str] | None = None,
     decimal: str | None = None,
+    target_kind: TargetKind | None = None,
+    class_order: ClassOrder = "value",
+    drop_rows_with: Sequence[str] = (),
+    keep_index: bool = False,
+    keep_totals: bool = False,
+    files: str | Sequence[str] | None = None,
+    by_file: bool | None = None,
 ) -> ClientData:
-    """Reads Parquet files as ``read_csv`` reads CSV files."""
-    wanted = ColumnRequest(target, client, features, classes, decimal)
-    return _read(Path(path), (".parquet", ".pq"), wanted, _parquet)
+    """Reads Parquet files as ``read_csv`` reads CSV files.
 
-
-def _parquet(file: Path) -> Sheet:
-    from pyarrow import parquet
-
-    table = parquet.ParquetFile(file).read()
-    columns = [_plain(column) for column in table.columns]
-    index = (table.schema.pandas_metadata or {}).get("index_columns", [])
-    return Sheet(
-        table.column_names,
-        columns,
-        lambda row: f"row {row + 1}",
-        index=frozenset(name for name in index if isinstance(name, str)),
+    A folder may be partitioned, as in ``site=north/part-0.parquet``. Without ``client``, each
+    subfolder is then a client.
+    """
+    wanted = ColumnRequest(
+        target=target,
+        client=client,
+        features=features,
+        classes=classes,
+        decimal=decimal,
+        target_kind=target_kind,
+        class_order=class_order,
+        drop_rows_with=drop_rows_with,
+        keep_index=keep_index,
+        keep_totals=keep_totals,
     )
 
+    def read(file: Path) -> Sheet:
+        from fluffle.worker.files.parquet import read_sheet
 
-def _plain(column: ArrowColumn) -> ArrowColumn:
-    """If a column of categories or bytes contains text, returns the column as text."""
-    import pyarrow as pa
+        return read_sheet(file)
 
-    kind = column.type
-    if pa.types.is_dictionary(kind):
-        return _plain(column.cast(kind.value_type))
-    if pa.types.is_binary(kind) or str(kind) == "string_view":
-        with suppress(pa.ArrowInvalid):
-            return column.cast(pa.string())
-    return column
+    return _read(_source(Path(path), _PARQUET, wanted, files, by_file), wanted, read)
+
+
+class _Source(NamedTuple):
+    """The files to read, and what names their clients."""
+
+    path: Path
+    choice: Choice
+    #: The column that names the clients, or None.
+    client: str | None
+    #: Whether each file is a client.
+    by_file: bool = False
+
+    def cells_in_path(self, file: Path) -> dict[str, str]:
+        return cells_in_path(file, self.path)
+
+
+def _source(
+    path: Path,
+    formats: Sequence[Sequence[str]],
+    wanted: ColumnRequest,
+    files: str | Sequence[str] | None,
+    by_file: bool | None,
+) -> _Source:
+    """Chooses the files, and decides what names their clients. Raises: UserError."""
+    if by_file and wanted.client is not None:
+        raise UserError("by_file=True and client= both name the clients. Omit one of them.")
+    if not path.is_dir():
+        if files is not None and path.exists():
+            raise UserError(f"{path} is not a folder. Omit files=")
+        return _Source(path, Choice([path], [], []), wanted.client, bool(by_file))
+    patterns = Patterns.of(files)
+    try:
+        choice = choose_files(path, inside(path), formats, patterns)
+    except UserError:
+        choice = choose_files(path, [*partitioned_paths(path)], formats, patterns)
+    if wanted.client is not None or by_file is not None:
+        parts = [] if patterns.included or by_file else parts_of_data_set(choice.files)
+        if parts:
+            names = " and ".join(part.name for part in parts)
+            choice.doubts.append(f"{names} are read together. To read only one, name it in files=")
+        return _Source(path, choice, wanted.client, bool(by_file))
+    in_path = cells_in_path(choice.files[0], path)
+    columns = [name for name in in_path if name not in wanted.named]
+    if len(columns) > 1:
+        raise UserError(
+            f"{path} is partitioned by {' and '.join(columns)}. Name the clients' column in "
+            "client=, or write by_file=False if there are no clients."
+        )
+    if in_path:
+        return _Source(path, choice, next(iter(columns), None))
+    if not patterns.included:
+        check_clients(choice.files, read_each_part)
+    are_pieces = all(_PIECE.fullmatch(stem_of(file)) for file in choice.files)
+    return _Source(path, choice, None, by_file=not are_pieces)
 
 
 class _Part(NamedTuple):
@@ -157,106 +241,153 @@ class _Part(NamedTuple):
     clients: NDArray[np.str_]
     #: The unit of each column that has a unit.
     units: dict[str, str]
-    #: How Fluffle has read cells that can have two meanings.
-    readings: list[str]
 
     @property
     def has_words(self) -> bool:
         return self.y.dtype.kind == "U"
 
 
-def _read(
-    path: Path, endings: tuple[str, ...], wanted: ColumnRequest, read: Callable[[Path], Sheet]
-) -> ClientData:
-    """Reads a file, or all files with these endings in a folder, and joins their examples."""
-    if not wanted.targets:
-        raise UserError(f"{path}: target= is empty. Name the column to learn.")
-    files, beside = files_in(path, endings, _PACKED) if path.is_dir() else ([path], [])
-    features = wanted.features
-    check_declared("columns", 'features=["age", "stay"]', features, path)
+@dataclass
+class _Reading:
+    """The examples of the files that are read so far, and what the user must know about them."""
+
+    features: Sequence[str] | None
+    parts: list[_Part] = field(default_factory=list)
+    doubts: list[str] = field(default_factory=list)
+    #: The number of rows, lines and sheets that are left out, by kind.
+    rows_left_out: Counter[str] = field(default_factory=Counter)
+    #: For each description of columns that are left out: the number of files that have them.
+    columns_left_out: Counter[str] = field(default_factory=Counter)
+
+    def add(self, file: Path, table: FileTable) -> None:
+        """Read the examples of a file. Raises: UserError."""
+        wanted = table.wanted
+        own_features, left_out = table.features()
+        if self.features is None:  # all further files must have the first file's columns
+            self.features = own_features
+        known = set(map(same_name, self.features))
+        left_out += [f"column {name}" for name in own_features if same_name(name) not in known]
+        self.parts.append(_part(table, self.features, file))
+        self.doubts += table.doubts
+        self.rows_left_out.update(+table.left_out)
+        self.columns_left_out.update(left_out)
+        _check_same_kind(wanted, self.parts[0], self.parts[-1])
+
+    def left_out(self) -> Iterator[str]:
+        """Yields the rows and columns that are left out, such as ``2 empty rows``."""
+        for kind, count in self.rows_left_out.items():
+            if kind.startswith("sheet "):
+                yield kind
+            else:
+                # The plural of "row of units" is "rows of units", and of "empty row" "empty rows".
+                yield several(
+                    count, kind, re.sub(r"(?<=^row)\b|(?<=^line)\b|$", "s", kind, count=1)
+                )
+        for columns, count in self.columns_left_out.items():
+            yield f"{columns} in {count} files" if count > 1 else columns
+
+
+def _read(source: _Source, wanted: ColumnRequest, read: Callable[[Path], Sheet]) -> ClientData:
+    """Reads the files, and joins their examples."""
+    path = source.path
+    files = source.choice.files
+    wanted = replace(wanted, client=source.client)
+    check_declared("columns", 'features=["age", "stay"]', wanted.features, path)
     with needs("data", "reading tables needs pyarrow"):
-        from fluffle.worker.files.columns import FileTable, check_spelling
-    parts: list[_Part] = []
-    copies: list[str] = []
-    contents: dict[int, Path] = {}
-    left_out: Counter[str] = Counter()
-    columns_left: Counter[str] = Counter()
+        from fluffle.worker.files.columns import FileTable
+    reading = _Reading(wanted.features, doubts=[*source.choice.doubts])
+    without_rows: dict[Path, NoRows] = {}
     for file in files:
-        table = FileTable(str(file), _opened(file, read), wanted)
-        found, others = table.features()
-        if features is None:  # all further files must have the first file's columns
-            features = found
-        elif wanted.features is None:
-            known = set(map(same_name, features))
-            others += [f"column {name}" for name in found if same_name(name) not in known]
-        part = _part(table, wanted, features, file)
-        parts.append(part)
-        if len(files) > 1 and len(part.y) >= _COPIED:
-            content = hash((part.x.tobytes(), part.y.tobytes()))
-            if (twin := contents.setdefault(content, file)) != file:
-                copies.append(f"{file.name} has the same rows as {twin.name}")
-        left_out.update(table.left_out)
-        columns_left.update(others)
-        _check_same_kind(wanted, parts[0], part)
-    if len(files) > 1 and wanted.client is not None:
-        check_spelling(wanted.client, {part.file: part.clients for part in parts})
-    if len(files) > 1 and parts[0].has_words and wanted.classes is None:
-        check_spelling(wanted.targets[0], {part.file: part.y for part in parts})
+        try:
+            sheet = _with_columns(_opened(file, read), source.cells_in_path(file))
+            reading.add(file, FileTable(str(file), sheet, wanted))
+        except NoRows as error:
+            without_rows[file] = error
+    if not reading.parts:
+        raise without_rows[files[0]]
+    data = _joined(source, wanted, reading)
+    features = reading.features or ()
+    units = reading.parts[0].units
+    left_out = [*reading.left_out(), *passed_over(source.choice.left_out)]
+    if source.by_file:
+        reading.doubts += doubts_about_empty([*map(stem_of, without_rows)])
+    elif without_rows:
+        left_out.append(f"{several(len(without_rows), 'file')} without rows")
+    doubts = shortened(
+        [*_doubts_about_columns(wanted, features, data), *reading.doubts, *_copies(reading.parts)]
+    )
+    facts = [several(len(reading.parts), "file")] if path.is_dir() else []
+    facts += _facts(wanted, features, data, units)
+    return replace(
+        data,
+        understood=line(path.resolve().name, [*facts, *doubts], left_out),
+        doubts=doubts,
+        columns=tuple(features),
+        columns_are_listed=wanted.features is not None,
+        targets=() if isinstance(wanted.target, str) else tuple(wanted.targets),
+        units=tuple(sorted(f"{name} in {unit}" for name, unit in units.items())),
+    )
+
+
+def _joined(source: _Source, wanted: ColumnRequest, reading: _Reading) -> ClientData:
+    """Joins the files' examples, and numbers their classes and clients. Raises: UserError."""
+    parts = reading.parts
+    path = str(source.path)
     y = np.concatenate([part.y for part in parts])
     classes: tuple[str, ...] = ()
     if parts[0].has_words:
-        y, classes = numbered(y, wanted.classes, str(path), target=str(wanted.target))
+        if wanted.classes is None and wanted.target_kind is None:
+            reading.doubts += doubts_about(wanted.targets[0], y, "class", can_drop=True)
+        y, classes = numbered(
+            y, wanted.classes, path, target=str(wanted.target), order=wanted.class_order
+        )
     elif y.dtype.kind == "f":  # some files have only whole numbers
         y = y.astype(np.float32)
-    whose = None
-    is_one_table = all(_PIECE.fullmatch(_stem(file)) for file in files)
-    if wanted.client is not None or (path.is_dir() and not is_one_table):
-        whose = np.concatenate([part.clients for part in parts])
+    clients = None
+    if wanted.client is not None or source.by_file:
+        clients = np.concatenate([part.clients for part in parts])
+    if wanted.client is not None and clients is not None:
+        clients = without_point_zero(clients)
+        reading.doubts += doubts_about(wanted.client, clients, "client", can_drop=True)
     x = np.concatenate([part.x for part in parts])
-    data = ClientData.by_name(x, y, whose, str(path), classes)
-    if wanted.client and len(data.clients) > 1 and all(map(PART.fullmatch, data.clients)):
-        raise UserError(
-            f"column {wanted.client!r} has {' and '.join(data.clients)}. These are parts of a "
-            "data set, not clients. Save each part in a file, and read each file separately."
-        )
-    counted = [
-        what if what.startswith("sheet ") else several(count, what, _PLURALS.get(what, ""))
-        for what, count in left_out.items()
-    ]
-    counted += [what + (f" in {n} files" if n > 1 else "") for what, n in columns_left.items()]
-    notes = [*dict.fromkeys(reading for part in parts for reading in part.readings)]
-    said = [several(len(files), "file")] if path.is_dir() else []
-    said += [*_understood(wanted, features or (), data, parts[0].units), *notes[:_NOTES]]
-    understood = line(path.resolve().name, said + copies[:2], [*counted, *passed_over(beside)])
-    return replace(
-        data,
-        understood=" ".join(understood.split()),  # cells may have several lines
-        columns=tuple(features or ()) if wanted.features is None else (),
-        units=tuple(sorted(f"{name} in {unit}" for name, unit in parts[0].units.items())),
-    )
+    return ClientData.by_name(x, y, clients, path, classes)
+
+
+def _copies(parts: Sequence[_Part]) -> Iterator[str]:
+    """Yields a warning for each file that has the same rows as an earlier file."""
+    file_with: dict[int, Path] = {}
+    for part in parts:
+        if len(parts) > 1 and len(part.y) >= _COPIED:
+            original = file_with.setdefault(hash((part.x.tobytes(), part.y.tobytes())), part.file)
+            if original != part.file:
+                yield f"{part.file.name} has the same rows as {original.name}"
 
 
 def _check_same_kind(wanted: ColumnRequest, first: _Part, part: _Part) -> None:
     """Check that a file has the first file's units and kind of target. Raises: UserError."""
     if part.has_words != first.has_words:
-        words, numbers = (part, first) if part.has_words else (first, part)
+        with_numbers, with_words = sorted((first, part), key=lambda read: read.has_words)
         raise UserError(
-            f"column {wanted.target!r} contains words in {words.file}, but numbers in "
-            f"{numbers.file}. If the words are classes, list all classes in classes=[…]."
+            f"column {wanted.target!r} contains words in {with_words.file}, but numbers in "
+            f'{with_numbers.file}. If the cells are classes, add target_kind="classes".'
         )
     for name in first.units.keys() | part.units.keys():
-        there, here = (one.units.get(name, "none") for one in (first, part))
-        if there != here:
+        first_unit = first.units.get(name, "none")
+        unit = part.units.get(name, "none")
+        if unit != first_unit:
+            remedy = "list the other columns in features=[…]"
+            if name in wanted.targets:
+                remedy = 'add target_kind="classes" if the cells are classes'
             raise UserError(
-                f"column {name!r} has the unit {there} in {first.file}, but {here} in {part.file}. "
-                "Use one unit."
+                f"column {name!r} has the unit {first_unit} in {first.file}, but {unit} in "
+                f"{part.file}. Use one unit, or {remedy}."
             )
 
 
-def _understood(
+def _facts(
     wanted: ColumnRequest, features: Sequence[str], data: ClientData, units: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yields the parts of ``ClientData.understood``, which describe the examples."""
+    """Yields the parts of ``ClientData.understood`` that describe the examples."""
     yield several(len(data.y), "row")
     learnt = [f"{name} in {units[name]}" if name in units else name for name in features]
     yield f"{'feature' if len(features) == 1 else 'features'} {some(learnt)}"
@@ -266,29 +397,38 @@ def _understood(
         kind = f"whole numbers from {data.y.min()} to {data.y.max()}"
     else:
         kind = "a number" if isinstance(wanted.target, str) else "numbers"
-    unit = units.get(wanted.targets[0], "")
-    yield f"target {some(wanted.targets)} ({kind}{f', in {unit}' if unit else ''})"
+    if unit := units.get(wanted.targets[0]):
+        kind += f", in {unit}"
+    yield f"target {some(wanted.targets)} ({kind})"
     if data.owners is not None:
         yield f"{several(len(data.clients), 'client')} by {wanted.client or 'file'}"
-    others = "choose other columns with features=[…]"
-    if isinstance(wanted.target, str):
-        for name, column in zip(features, data.x.T, strict=True):
-            if is_code_of(column, data.y):
-                yield (
-                    f"{name} has one value for each value of {wanted.target}. If it is a copy of "
-                    f"the target, {others}"
-                )
-    if wanted.features is None:
-        for name, column in zip(features, data.x.T, strict=True):
-            if counts_rows(column):
-                yield f"{name} goes up by 1 from row to row. If it is a row number, {others}"
+
+
+def _doubts_about_columns(
+    wanted: ColumnRequest, features: Sequence[str], data: ClientData
+) -> Iterator[str]:
+    """Yields warnings about columns that are probably not meant as features or as the target."""
+    remedy = "choose other columns with features=[…]"
+    for name, column in zip(features, data.x.T, strict=True):
+        if isinstance(wanted.target, str) and is_code_of(column, data.y):
+            yield (
+                f"{name} has one value for each value of {wanted.target}. If it is a copy of "
+                f"the target, {remedy}"
+            )
+        if wanted.features is None and not wanted.keep_index and counts_rows(column):
+            yield f"{name} goes up by 1 from row to row. If it is a row number, {remedy}"
     if data.classes and len(data.y) >= _FEW and 2 * len(np.unique(data.y)) > len(data.y):
         yield f"almost every row has its own class of {wanted.target}. Check the target"
 
 
-def _part(table: FileTable, wanted: ColumnRequest, features: Sequence[str], file: Path) -> _Part:
+def _part(table: FileTable, features: Sequence[str], file: Path) -> _Part:
+    wanted = table.wanted
     if not features:
-        raise UserError(f"{file} has no column from which a model can learn {some(wanted.targets)}")
+        raise UserError(
+            f"{file} has no column from which a model can learn {some(wanted.targets)}. Name one "
+            "in features=[…]."
+        )
+    table.use(features)
     units: dict[str, str] = {}
 
     def numbers(names: Sequence[str]) -> NDArray[np.float32]:
@@ -299,17 +439,23 @@ def _part(table: FileTable, wanted: ColumnRequest, features: Sequence[str], file
 
     x = numbers(features)
     if isinstance(wanted.target, str):
-        y, units[wanted.target] = table[wanted.target].target(wanted.classes)
+        y, units[wanted.target] = table[wanted.target].target()
     else:
         y = numbers(wanted.target)
-    whose = table[wanted.client].clients() if wanted.client else np.full(len(y), _stem(file))
-    units = {name: unit for name, unit in units.items() if unit}
-    return _Part(file, x, y, whose, units, table.readings)
+    clients = table[wanted.client].clients() if wanted.client else np.full(len(y), stem_of(file))
+    return _Part(file, x, y, clients, {name: unit for name, unit in units.items() if unit})
 
 
-def _stem(file: Path) -> str:
-    """Returns ``site-1`` for site-1.csv.gz."""
-    return Path(file.stem).stem if file.suffix.lower() in _PACKED else file.stem
+def _with_columns(sheet: Sheet, cells: Mapping[str, str]) -> Sheet:
+    """Returns the sheet with further columns, in which all rows have the same cell."""
+    import pyarrow as pa
+
+    for name, cell in cells.items():
+        if name not in sheet.names:
+            sheet.names.append(name)
+            sheet.columns.append(pa.chunked_array([pa.repeat(cell, len(sheet.columns[0]))]))
+            sheet.from_folders |= {name}
+    return sheet
 
 
 def _opened(file: Path, read: Callable[[Path], Sheet]) -> Sheet:

@@ -18,7 +18,7 @@ from pyarrow import csv as arrow
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import cells
-from fluffle.worker.files.sheets import ENCODE, Sheet, header
+from fluffle.worker.files.sheets import ENCODE, Header, NoRows, Sheet, header
 from fluffle.worker.files.understood import several
 
 _DELIMITERS = (",", ";", "\t", "|")
@@ -50,16 +50,17 @@ def read_text(
     """
     if delimiter is not None and (len(delimiter) != 1 or delimiter in '"\r\n' or delimiter > "~"):
         raise UserError(f"delimiter={delimiter!r} must be one character, such as ',' or ';'")
-    doubt = None
+    encoding_error = None
     try:
         text = _utf8(source, data, encoding)
     except UserError as error:
         if encoding is not None or b"\0" in data:
             raise
         # All Windows code pages have the same digits and delimiters.
-        doubt, text = error, data.decode("cp1252", "replace").rstrip("\x1a").encode()
+        encoding_error = error
+        text = data.decode("cp1252", "replace").rstrip("\x1a").encode()
     if not text or text.isspace():
-        raise UserError(f"{source} is empty")
+        raise NoRows(f"{source} is empty")
     if text.endswith((b"\n\n", b"\r\n\r\n", b"\r\r")):  # a note may stand before the empty lines
         text = text.rstrip(b"\r\n")
     if said := re.match(rb'[" ]*sep=([^" \r\n])[" ]*(?=[\r\n]|$)', text, re.IGNORECASE):
@@ -70,22 +71,22 @@ def read_text(
     candidates = [named] if named else [*_DELIMITERS]
     if source.lower().endswith(".tsv"):  # a folder may also have .csv files
         candidates.append("\t")
-    heads = []
+    headers: dict[str, Header] = {}
     for mark in candidates:
-        heads.append((*header(_cells(text, mark), wanted), mark))
-        if heads[-1][2]:
+        headers[mark] = header(_cells(text, mark), wanted)
+        if headers[mark].fits:
             break
     # If no header fits, the header with the most columns is meant.
-    place, names, fits, mark = max(heads, key=lambda one: (one[2], len(one[1])))
-    if not fits:
-        if doubt:
-            raise doubt
-        _check_header(source, text, wanted, names, delimiter)
+    mark = max(headers, key=lambda mark: (headers[mark].fits, len(headers[mark].names)))
+    if not headers[mark].fits:
+        if encoding_error:
+            raise encoding_error
+        _check_header(source, text, wanted, headers[mark].names, delimiter)
     # Parsers do not recognise a quote after a blank, as in 1, "a, b".
     if mark.encode() + b' "' in text[: 1 << 20]:
         text = _without_spaces(text, mark)
-    table = _table(source, text, place, mark)
-    table.is_code_page = doubt is not None
+    table = _table(source, text, headers[mark].place, mark)
+    table.is_code_page = encoding_error is not None
     return table
 
 
@@ -95,12 +96,12 @@ def _check_header(
     """Raises: UserError if these names are no header, or are separated by another character."""
     if delimiter is not None:
         for other in _DELIMITERS:
-            if other != delimiter and header(_cells(text, other), wanted)[2]:
+            if other != delimiter and header(_cells(text, other), wanted).fits:
                 raise UserError(
                     f"the columns of {source} are separated by {other!r}, not by {delimiter!r}. "
                     f"Write delimiter={other!r}, or omit delimiter=."
                 )
-    if len(names) == 1 and any(one in names[0] for one in _DELIMITERS):
+    if len(names) == 1 and any(mark in names[0] for mark in _DELIMITERS):
         raise UserError(f"in {source}, each whole line is in quotes. Remove these quotes.")
     if len(names) == 1:
         raise UserError(
@@ -147,9 +148,8 @@ def _by_zeros(data: bytes) -> str | None:
 
 def _around(data: bytes, start: int) -> str:
     """Returns the word around this byte, decoded as Windows does in Western Europe (cp1252)."""
-    head, tail = data[max(0, start - 20) : start], data[start : start + 20]
-    text = head.decode("cp1252", "replace") + "\0" + tail.decode("cp1252", "replace")
-    before, after = text.split("\0", 1)
+    before = data[max(0, start - 20) : start].decode("cp1252", "replace")
+    after = data[start : start + 20].decode("cp1252", "replace")
     ends = ',;\t|\r\n" '
     left = max(before.rfind(end) for end in ends) + 1
     right = min([after.find(end) for end in ends if end in after] or [len(after)])
@@ -160,28 +160,30 @@ def _records(
     text: bytes, delimiter: str, spaced: bool = False, strict: bool = False
 ) -> Iterator[_Record]:
     """Yields the records as Python's csv module reads them. Empty lines have no cells."""
-    line, start = 0, 0
+    line = start = 0
 
     def lines() -> Iterator[str]:
         nonlocal line, start
-        for one in io.TextIOWrapper(io.BytesIO(text), "utf-8", newline=""):
-            line, start = line + 1, start + len(one.encode())
-            yield one
+        for content in io.TextIOWrapper(io.BytesIO(text), "utf-8", newline=""):
+            line += 1
+            start += len(content.encode())
+            yield content
 
     # A cell may be as long as the file. The csv module's own limit is 128 kB.
     csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
     reader = csv.reader(lines(), delimiter=delimiter, skipinitialspace=spaced, strict=strict)
     while True:
-        here = line + 1, start
+        first_line = line + 1
+        first_byte = start
         try:
             record = next(reader)
         except StopIteration:
             return
         except csv.Error as error:
             raise csv.Error(
-                f"line {here[0]}: {error}. Check for a quote that is not closed."
+                f"line {first_line}: {error}. Check for a quote that is not closed."
             ) from None
-        yield _Record(*here, record)
+        yield _Record(first_line, first_byte, record)
 
 
 def _cells(text: bytes, delimiter: str) -> Iterator[list[str]]:
@@ -204,13 +206,14 @@ def _table(source: str, text: bytes, place: int, delimiter: str) -> Sheet:
     """Returns the table whose header is the record at this place."""
     records = _records(text, delimiter)
     above = sum(any(record.cells) for record in itertools.islice(records, place))
-    head, following = next(records), next(records, None)
+    head = next(records)
+    following = next(records, None)
     first = following
     while first is not None and not first.cells:
         first = next(records, None)
     names = [name.strip() for name in head.cells]
     if following is None or first is None:
-        raise UserError(f"{source} has no rows below its header in line {head.line}")
+        raise NoRows(f"{source} has no rows below its header in line {head.line}")
     if len(first.cells) == len(names) + 1 and not first.cells[-1].strip():
         names.append("")  # each row ends with a delimiter
     elif len(first.cells) == len(names) - 1 and not names[-1]:
@@ -246,7 +249,8 @@ def _table(source: str, text: bytes, place: int, delimiter: str) -> Sheet:
 
     def where(row: int) -> str:
         for number, _ in odd:
-            row += number - 1 <= row
+            if number - 1 <= row:  # this record stands above the row, but is not in the table
+                row += 1
         return f"line {line(row)}"
 
     lines = max(text.count(end, following.start) for end in (b"\n", b"\r"))
@@ -259,7 +263,7 @@ def _table(source: str, text: bytes, place: int, delimiter: str) -> Sheet:
     left_out["line above the header"] = above
     # If commas separate the cells, the decimal mark is a point.
     mark = "." if delimiter == "," else None
-    return Sheet(names, [_without_formula(one) for one in table.columns], where, left_out, mark)
+    return Sheet(names, [*map(_without_formula, table.columns)], where, left_out, mark)
 
 
 def _has_row_names(width: int, rows: Sequence[_Record], text: bytes, delimiter: str) -> bool:

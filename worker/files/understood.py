@@ -12,26 +12,34 @@ from numpy.typing import NDArray
 _FEW = 5
 #: The number of rows that ``is_code_of`` looks at first.
 _SAMPLE = 1000
+#: The number of warnings that a line shows if there are many.
+_DOUBTS = 6
 
 
-def line(source: object, found: Iterable[str], left_out: Iterable[str] = ()) -> str:
+def line(source: object, facts: Iterable[str], left_out: Iterable[str] = ()) -> str:
     """Returns one line that describes how a source was read, such as ``people.csv: 150 rows; 4
     features; left out: id``. This line is the value of ``ClientData.understood``.
 
     left_out: everything that training does not use, such as the column ``id`` or empty rows.
     """
-    parts = list(found)
-    if passed_over := ", ".join(left_out):
-        parts.append(f"left out: {passed_over}")
-    return f"{source}: {'; '.join(parts)}"
+    parts = list(facts)
+    if unused := ", ".join(left_out):
+        parts.append(f"left out: {unused}")
+    return " ".join(f"{source}: {'; '.join(parts)}".split())  # cells may have several lines
 
 
-def several(count: int, one: str, more: str = "") -> str:
-    """Returns ``1 row`` or ``1,200 rows``.
+def shortened(doubts: Iterable[str]) -> tuple[str, ...]:
+    """Returns each warning once. If there are many: the first ones, and how many follow."""
+    distinct = [*dict.fromkeys(doubts)]
+    if len(distinct) <= _DOUBTS + 1:
+        return tuple(distinct)
+    return (*distinct[:_DOUBTS], f"{len(distinct) - _DOUBTS:,} more warnings")
 
-    more: the plural; default: the singular ``one`` with an s at its end.
-    """
-    return f"{count:,} {one if count == 1 else more or one + 's'}"
+
+def several(count: int, singular: str, plural: str = "") -> str:
+    """Returns ``1 row`` or ``1,200 rows``. The default plural is the singular with an s."""
+    word = singular if count == 1 else plural or f"{singular}s"
+    return f"{count:,} {word}"
 
 
 def some(names: Sequence[str], most: int = 8) -> str:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import datetime
 import io
-import re
-import zipfile
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
-from xml.etree import ElementTree
 
 import pyarrow as pa
 
@@ -18,12 +15,10 @@ from fluffle.base.errors import needs
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files.cells import OWN
-from fluffle.worker.files.sheets import Sheet, header
+from fluffle.worker.files.sheets import NoRows, Sheet, header
 from fluffle.worker.files.understood import several, some
-from fluffle.worker.files.unpacked import BROKEN
+from fluffle.worker.files.xlsx import marks_of
 
-#: The parts of an .xlsx file that list its sheets and their files.
-_BOOK, _LINKS = "xl/workbook.xml", "xl/_rels/workbook.xml.rels"
 #: Workbooks keep 15 digits of a number.
 DIGITS = 10**15
 
@@ -34,9 +29,9 @@ def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | 
         import python_calamine as calamine
     try:
         book = calamine.load_workbook(io.BytesIO(data))
-        sheets = [one for one in book.sheets_metadata if str(one.typ).endswith(".WorkSheet")]
-        hidden = [one.name for one in sheets if not str(one.visible).endswith(".Visible")]
-        shown = [one.name for one in sheets if one.name not in hidden]
+        sheets = [info for info in book.sheets_metadata if str(info.typ).endswith(".WorkSheet")]
+        hidden = [info.name for info in sheets if not str(info.visible).endswith(".Visible")]
+        shown = [info.name for info in sheets if info.name not in hidden]
         names = [sheet] if sheet in book.sheet_names else shown
         rows = {
             name: book.get_sheet_by_name(name).to_python(skip_empty_area=False) for name in names
@@ -51,11 +46,11 @@ def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | 
         raise UserError(f"{source} has no sheet {sheet!r}. Its sheets: {some(book.sheet_names)}")
     rows = {name: cells for name, cells in rows.items() if any(map(any, cells))}
     if not rows:
-        raise UserError(f"{source} is empty")
+        raise NoRows(f"{source} is empty")
     heads = {
         name: header(([*map(_text, row)] for row in cells), wanted) for name, cells in rows.items()
     }
-    fitting = [name for name, (_, _, fits) in heads.items() if fits]
+    fitting = [name for name, head in heads.items() if head.fits]
     if len(fitting) > 1:
         raise UserError(
             f"{source} has similar tables in the sheets {some(fitting)}. Choose one of them "
@@ -64,28 +59,15 @@ def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | 
     chosen = fitting[0] if fitting else next(iter(rows))
     left_out = Counter(f"sheet {name}" for name in rows if name != chosen)
     left_out.update(f"sheet {name} (hidden)" for name in hidden if name != chosen)
-    table = _table(source, chosen, rows[chosen], heads[chosen][0], left_out)
-    with suppress(*BROKEN, ElementTree.ParseError):  # the table itself could be read
-        if count := _hidden_rows(data, chosen):
-            table.notes.append(f"including {several(count, 'hidden row')} of the sheet")
+    marks = marks_of(data, chosen)
+    for row, column in marks.uncomputed:
+        with suppress(IndexError):
+            rows[chosen][row][column] = ""
+    table = _table(source, chosen, rows[chosen], heads[chosen].place, left_out)
+    table.uncomputed = frozenset(cell.column for cell in marks.uncomputed)
+    if marks.hidden_rows:
+        table.doubts.append(f"including {several(marks.hidden_rows, 'hidden row')} of the sheet")
     return table
-
-
-def _hidden_rows(data: bytes, sheet: str) -> int:
-    """Returns how many rows of this sheet in an .xlsx file are hidden, for example by a filter."""
-    if not zipfile.is_zipfile(io.BytesIO(data)):
-        return 0
-    with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        if not {_BOOK, _LINKS} <= {*archive.namelist()}:
-            return 0
-        book, links = (ElementTree.fromstring(archive.read(name)) for name in (_BOOK, _LINKS))
-        found = [one for one in book.iterfind(".//{*}sheet") if one.get("name") == sheet]
-        ids = [value for one in found for key, value in one.items() if key.endswith("}id")]
-        files = [link.get("Target", "") for link in links if link.get("Id") in ids]
-        file = files[0].removeprefix("/xl/") if files else ""
-        if f"xl/{file}" not in archive.namelist():
-            return 0
-        return len(re.findall(rb'<row\b[^>]* hidden="(?:1|true)"', archive.read(f"xl/{file}")))
 
 
 def _table(
@@ -95,7 +77,7 @@ def _table(
     names = [_text(cell).strip() for cell in rows[place]]
     below = rows[place + 1 :]
     if not below:
-        raise UserError(f"{source} has no rows below its header in row {place + 1}")
+        raise NoRows(f"{source} has no rows below its header in row {place + 1}")
     columns = [_typed(column) for column in zip(*below, strict=True)]
     where = f"sheet {name!r}, row "
     return Sheet(
@@ -117,7 +99,7 @@ def _typed(cells: Sequence[Any]) -> ArrowColumn:
         whole = all(cell is None or (cell == cell // 1 and abs(cell) < DIGITS) for cell in filled)
         kind = pa.int64() if whole else pa.float64()
         return pa.chunked_array([pa.array(filled, kind)])
-    texts = [_text(cell) + OWN * isinstance(cell, float) for cell in cells]
+    texts = [_text(cell) + OWN if isinstance(cell, float) else _text(cell) for cell in cells]
     return pa.chunked_array([pa.array(texts, pa.string())])
 
 

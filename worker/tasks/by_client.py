@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.spread import MEASURES, spread
+from fluffle.worker.tasks.declared import renumbered_owners
 from fluffle.worker.tasks.structure import are_measured, labels_of
 from fluffle.worker.tasks.task import Task, examples_of
 
@@ -51,6 +52,8 @@ class ByClient:
             rng = np.random.default_rng([task.seed, _STREAM])
             clients = np.sort(rng.choice(clients, MAX_CLIENTS, replace=False))
         owners = task.test_owners() if task.partition.kind == "natural" else None
+        if owners is not None:
+            owners = renumbered_owners(owners, task.owners())
         groups, weights = (
             _by_label(task, clients, test_indices)
             if owners is None

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from fluffle.base.errors import printable
 from fluffle.schemas import UserError
+from fluffle.worker.tasks.declared import in_columns
+from fluffle.worker.tasks.frames import (
+    as_array,
+    column_names,
+    columns_at,
+    differences,
+    matching_places,
+)
 from fluffle.worker.tasks.origins import Origin, note
 from fluffle.worker.tasks.partitions import some_of_each
 from fluffle.worker.tasks.task import Examples
@@ -41,52 +50,86 @@ class ClientData:
     #: One line that says how a reader has understood the file. Fluffle prints this line before the
     #: training. A reader sets this line with ``dataclasses.replace(data, understood=line(…))``.
     understood: str = ""
-    #: The names of the columns of ``x``, in order. () if the user chose the columns.
+    #: The names of the columns of ``x``, in order. () if the columns have no names.
     columns: tuple[str, ...] = ()
     #: The columns that have a unit in the file, such as "weight in kg", in alphabetical order.
     units: tuple[str, ...] = ()
+    #: The names of the columns of ``y``, in order, if there are several targets.
+    targets: tuple[str, ...] = ()
+    #: Whether the user listed ``columns``. A test file may then have other names for them.
+    columns_are_listed: bool = False
+    #: The warnings in ``understood``. If there are any, Fluffle logs the line as a warning.
+    doubts: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        note(Origin(self.understood, columns=self.columns, units=self.units), self.x)
-        note(Origin(self.understood, self.classes), self.y)
+        origin = Origin(self.understood, has_doubts=bool(self.doubts))
+        of_inputs = origin._replace(
+            columns=self.columns, units=self.units, columns_are_listed=self.columns_are_listed
+        )
+        note(of_inputs, self.x)
+        of_targets = origin._replace(
+            classes=self.classes, columns=self.targets, columns_are_listed=bool(self.targets)
+        )
+        note(of_targets, self.y)
+        if self.owners is not None:
+            note(Origin(clients=self.clients), self.owners)
 
     @classmethod
     def of(
-        cls, clients: Mapping[str, tuple[ArrayLike, ArrayLike]], classes: tuple[str, ...] = ()
+        cls,
+        clients: Mapping[str, tuple[ArrayLike, ArrayLike]],
+        classes: tuple[str, ...] = (),
+        *,
+        columns: Sequence[str] | None = None,
     ) -> ClientData:
-        """Make client data from arrays (x, y) for each client. Raises: UserError if the shapes
-        of the clients' arrays do not fit together.
+        """Make client data from arrays or data frames (x, y) for each client.
+
+        The columns of data frames are matched by name. A client without examples is left out.
+        columns: the columns of x to learn from, in order. Default: those of the first client.
+        Raises: UserError if the clients' arrays do not fit together.
         """
+        data = cls.joined(clients, classes, columns)
+        empty = [str(name) for name in clients if str(name) not in data.clients]
+        doubts = (*data.doubts_about_scale(), *doubts_about_empty(empty))
+        if not doubts:
+            return data
+        return replace(data, understood=f"ClientData.of: {'; '.join(doubts)}", doubts=doubts)
+
+    @classmethod
+    def joined(
+        cls,
+        clients: Mapping[str, tuple[ArrayLike, ArrayLike]],
+        classes: tuple[str, ...] = (),
+        columns: Sequence[str] | None = None,
+    ) -> ClientData:
+        """Does the same as ``of``, but leaves the warnings to the reader that calls it."""
         if not clients:
             raise UserError("these data have no clients")
-        for name, given in clients.items():
-            if any(map(np.ma.is_masked, given)):
+        inputs = {}
+        targets = {}
+        for name, (x, y) in clients.items():
+            if np.ma.is_masked(x) or np.ma.is_masked(y):
                 raise UserError(f"{name}: an array has masked values. Fill them with .filled(…).")
-        parts = {name: Examples(np.asarray(x), np.asarray(y)) for name, (x, y) in clients.items()}
-        first, (xs, ys) = next(iter(parts)), next(iter(parts.values()))
-        for name, (x, y) in parts.items():
-            _check(name, x, y)
-            for what, mine, others in (("x", x, xs), ("y", y, ys)):
-                if mine.shape[1:] != others.shape[1:]:
-                    raise UserError(
-                        f"an example's {what} has shape {mine.shape[1:]} in the data of {name}, "
-                        f"but {others.shape[1:]} in the data of {first}"
-                    )
-                if (mine.dtype.kind in "US") != (others.dtype.kind in "US"):
-                    raise UserError(
-                        f"{what} has dtype {mine.dtype} in the data of {name}, but {others.dtype} "
-                        f"in the data of {first}. Use numbers in both, or text in both."
-                    )
-        sizes = [len(part.y) for part in parts.values()]
-        data = cls(
-            np.concatenate([part.x for part in parts.values()]),
-            np.concatenate([part.y for part in parts.values()]),
-            np.repeat(np.arange(len(parts), dtype=np.int32), sizes),
-            tuple(map(str, parts)),
+            if _is_empty(x) and _is_empty(y):
+                continue
+            inputs[name] = x if columns is None else in_columns(x, columns, str(name))
+            targets[name] = y
+        if not inputs:
+            raise UserError("none of these clients has an example")
+        x_parts = _matched(inputs, "x")
+        y_parts = _matched(targets, "y")
+        for name in inputs:
+            _check(name, x_parts[name], y_parts[name])
+        sizes = [len(part) for part in y_parts.values()]
+        return cls(
+            np.concatenate([*x_parts.values()]),
+            np.concatenate([*y_parts.values()]),
+            np.repeat(np.arange(len(sizes), dtype=np.int32), sizes),
+            tuple(map(str, inputs)),
             classes,
+            columns=tuple(columns or _first_names(inputs)),
+            targets=_first_names(targets),
         )
-        _check_pictures(data)
-        return data
 
     @classmethod
     def by_name(
@@ -103,9 +146,12 @@ class ClientData:
         source: the name of the data in an error message.
         Raises: UserError if the arrays do not fit together.
         """
+        columns = column_names(x)
+        x = as_array(x, f"{source}: x")
+        y = as_array(y, f"{source}: y")
         _check(source, x, y)
         if whose is None:
-            return cls(x, y, classes=classes)
+            return cls(x, y, classes=classes, columns=columns)
         if whose.shape != (len(y),):
             raise UserError(
                 f"{source}: there are {len(y)} examples, but the list of their clients has shape "
@@ -114,9 +160,8 @@ class ClientData:
         names, owners = np.unique(whose, return_inverse=True)
         order = sorted(range(len(names)), key=lambda i: in_order(str(names[i])))
         places = np.argsort(order).astype(np.int32)
-        data = cls(x, y, places[owners], tuple(str(names[i]) for i in order), classes)
-        _check_pictures(data)
-        return data
+        clients = tuple(str(names[i]) for i in order)
+        return cls(x, y, places[owners], clients, classes, columns=columns)
 
     @property
     def examples(self) -> Examples:
@@ -144,33 +189,88 @@ class ClientData:
         owners = None if self.owners is None else self.owners[chosen]
         return replace(self, x=self.x[chosen], y=self.y[chosen], owners=owners)
 
+    def doubts_about_scale(self) -> list[str]:
+        """Returns a warning if only some clients seem to have scaled their pictures."""
+        x = self.x
+        if self.owners is None or x.ndim < _OF_PICTURE or x.dtype.kind != "f" or not x.size:
+            return []
+        largest = np.full(len(self.clients), np.nan)
+        np.fmax.at(largest, self.owners, x.max(axis=tuple(range(1, x.ndim))))
+        are_scaled = largest <= _SCALED
+        are_whole = (largest > _SCALED * 20) & (largest <= 255)
+        if not (are_scaled.any() and are_whole.any()):
+            return []
+        scaled = int(are_scaled.argmax())
+        whole = int(are_whole.argmax())
+        # If both clients have fractions, x may be time series or other measurements.
+        if not _has_fractions(x, self.owners == scaled) or _has_fractions(x, self.owners == whole):
+            return []
+        doubt = (
+            f"the largest value in x is {largest[scaled]:g} for {self.clients[scaled]}, but "
+            f"{largest[whole]:g} for {self.clients[whole]}. If these are pictures, scale those of "
+            "all clients in the same way"
+        )
+        return [doubt]
+
+
+def doubts_about_empty(clients: Sequence[str]) -> list[str]:
+    """Returns the warning that these clients have no examples, if there are any."""
+    if not clients:
+        return []
+    names = printable(", ".join(clients), 200)
+    if len(clients) == 1:
+        return [f"1 client without examples is left out: {names}"]
+    return [f"{len(clients):,} clients without examples are left out: {names}"]
+
+
+def _is_empty(values: Any) -> bool:
+    try:
+        return len(values) == 0
+    except TypeError:  # one value, which is refused later
+        return False
+
+
+def _first_names(parts: Mapping[str, Any]) -> tuple[str, ...]:
+    """Returns the names of the columns of the first data frame, or () if there is none."""
+    return next(filter(None, map(column_names, parts.values())), ())
+
+
+def _matched(parts: Mapping[str, Any], what: str) -> dict[str, NDArray[Any]]:
+    """Returns each client's inputs or targets as an array, with the columns in one order.
+
+    what: "x" or "y". Raises: UserError if the arrays do not fit together.
+    """
+    wanted = _first_names(parts)
+    named_by = next((client for client, part in parts.items() if column_names(part)), "")
+    arrays: dict[str, NDArray[Any]] = {}
+    for client, part in parts.items():
+        names = column_names(part)
+        places = matching_places(names, wanted, client, named_by) if names else []
+        if places is None:
+            remedy = "List the common columns in columns=[…], or rename them."
+            raise UserError(
+                f"{client}: {what} {differences(names, wanted)}, unlike {what} of {named_by}. "
+                + (remedy if what == "x" else "Give all clients the same columns.")
+            )
+        arrays[client] = as_array(columns_at(part, places) if names else part, f"{client}: {what}")
+    first_client, first = next(iter(arrays.items()))
+    for client, array in arrays.items():
+        if array.shape[1:] != first.shape[1:]:
+            raise UserError(
+                f"an example's {what} has shape {array.shape[1:]} in the data of {client}, "
+                f"but {first.shape[1:]} in the data of {first_client}"
+            )
+        if (array.dtype.kind in "US") != (first.dtype.kind in "US"):
+            raise UserError(
+                f"{what} has dtype {array.dtype} in the data of {client}, but {first.dtype} "
+                f"in the data of {first_client}. Use numbers in both, or text in both."
+            )
+    return arrays
+
 
 def _check(name: str, x: NDArray[Any], y: NDArray[Any]) -> None:
-    for what, array in (("x", x), ("y", y)):
-        if array.dtype.hasobject or not array.ndim:
-            raise UserError(f"{name}: {what} is not an array of numbers or text")
     if len(x) != len(y):
         raise UserError(f"{name}: {len(x)} examples in x, but {len(y)} in y")
-
-
-def _check_pictures(data: ClientData) -> None:
-    """Raises: UserError if only some clients have scaled their pictures, such as from 0 to 1."""
-    x, owners = data.x, data.owners
-    if owners is None or x.ndim < _OF_PICTURE or x.dtype.kind != "f" or not x.size:
-        return
-    largest = np.full(len(data.clients), np.nan)
-    np.fmax.at(largest, owners, x.max(axis=tuple(range(1, x.ndim))))
-    are_scaled, are_whole = largest <= _SCALED, (largest > _SCALED * 20) & (largest <= 255)
-    if not (are_scaled.any() and are_whole.any()):
-        return
-    scaled, whole = int(are_scaled.argmax()), int(are_whole.argmax())
-    # If both clients have fractions, x may be time series or other measurements.
-    if _has_fractions(x, owners == scaled) and not _has_fractions(x, owners == whole):
-        raise UserError(
-            f"the largest value in x is {largest[scaled]:g} for {data.clients[scaled]}, but "
-            f"{largest[whole]:g} for {data.clients[whole]}. Scale the pictures of all clients in "
-            "the same way."
-        )
 
 
 def _has_fractions(x: NDArray[Any], chosen: NDArray[np.bool_]) -> bool:

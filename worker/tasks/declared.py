@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,7 +20,11 @@ from numpy.typing import NDArray
 from fluffle.base.errors import nearest
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
+from fluffle.worker.tasks.frames import column_names, columns_at, differences, matching_places
 from fluffle.worker.tasks.origins import origin_of
+
+#: The order of classes whose names are numbers: 1, 2, 10 by value, and 1, 10, 2 as text.
+ClassOrder = Literal["value", "text"]
 
 _NUMBER = re.compile(r"[-+]?[0-9]+([.][0-9]+)?")
 #: Classes whose numbers are 0 and 1 in every file.
@@ -67,6 +71,7 @@ def numbered(
     source: str,
     others: Iterable[str] = (),
     target: str = "",
+    order: ClassOrder = "value",
 ) -> tuple[NDArray[np.int32], tuple[str, ...]]:
     """Returns the class of each word as a number, and the names of the classes.
 
@@ -82,7 +87,7 @@ def numbered(
     check_declared("classes", 'classes=["mild", "severe"]', classes, source)
     names, y = np.unique(words, return_inverse=True)
     if classes is None:
-        known = _as_in_training({*names.tolist(), *others}, source, target)
+        known = _as_in_training({*names.tolist(), *others}, source, target, order)
     else:
         known = tuple(map(str, classes))
     if len(set(known)) < len(known):
@@ -90,29 +95,40 @@ def numbered(
     for name in names.tolist():
         if name not in known:
             raise UserError(
-                f"{source} has the class {name!r}, which is not one of {', '.join(known)}"
+                f"{source} has the class {name!r}, which is not one of {', '.join(known)}. "
+                "Correct it, or add it to classes=[…]."
             )
     place = {name: number for number, name in enumerate(known)}
     return np.array([place[name] for name in names.tolist()], np.int32)[y], known
 
 
-def _as_in_training(names: set[str], source: str, target: str) -> tuple[str, ...]:
+def _as_in_training(
+    names: set[str], source: str, target: str, order: ClassOrder
+) -> tuple[str, ...]:
     """Returns the classes in order. In a test file, the classes of the training file come first."""
     path = str(Path(source).absolute())
     parts = PART.findall(path)
     if not parts:
-        return in_class_order(names)
+        return in_class_order(names, order)
     pair = (PART.sub("", path), target)
     if parts[-1].lower().startswith("train"):
-        _of_training[pair] = in_class_order(names)
+        _of_training[pair] = in_class_order(names, order)
     known = _of_training.get(pair, ())
-    return (*known, *in_class_order(names.difference(known)))
+    return (*known, *in_class_order(names.difference(known), order))
 
 
-def in_class_order(names: Iterable[str]) -> tuple[str, ...]:
-    """Returns the sorted names. Numbers are sorted by value: 1, 2, 10."""
+def in_class_order(names: Iterable[str], order: ClassOrder = "value") -> tuple[str, ...]:
+    """Returns the sorted names of classes."""
     names = sorted(names)
-    return tuple(sorted(names, key=float) if _are_numbers(names) else names)
+    if order == "value" and _are_numbers(names):
+        names.sort(key=float)
+    return tuple(names)
+
+
+def check_class_order(order: object) -> None:
+    """Raises: UserError if this is not a value of ``class_order=``."""
+    if order not in ("value", "text"):
+        raise UserError(f"class_order={order!r} must be 'value' or 'text'")
 
 
 def _are_numbers(names: Iterable[str]) -> bool:
@@ -126,53 +142,62 @@ def names_of(declared: object) -> tuple[str, ...] | None:
     return None
 
 
+def columns_of(x: Nested) -> tuple[str, ...]:
+    """Returns the names of the columns of a data frame or an array's file, or () if unknown."""
+    if names := column_names(x):
+        return names
+    names = origin_of(x).columns
+    # A view of some columns has the origin of the whole array.
+    is_whole = bool(names) and x.shape[-1:] == (len(names),) and x.strides[-1] > 0
+    return names if is_whole else ()
+
+
 def in_columns(x: Nested, columns: Sequence[str], source: str) -> Nested:
     """Returns the inputs with exactly these columns, in this order.
 
-    If the inputs are a data frame, its columns are selected by name. An array must have one column
-    for each name in ``columns``.
+    If the names of the inputs' columns are known, the columns are selected by name. Another array
+    must have one column for each name in ``columns``.
     Raises: UserError.
     """
-    names = getattr(x, "columns", None)
-    if names is None:
-        found = np.shape(x)
-        if len(found) < 2 or found[-1] != len(columns):
+    names = columns_of(x)
+    if not column_names(x) and not {*columns} <= {*names}:
+        shape = np.shape(x)
+        if len(shape) < 2 or shape[-1] != len(columns):
             raise UserError(
-                f"{source}: x has shape {found}, but the task has {len(columns)} columns: "
+                f"{source}: x has shape {shape}, but the task has {len(columns)} columns: "
                 f"{', '.join(columns)}"
             )
         return x
-    known = [str(name) for name in names]
+    place_of = {name: place for place, name in enumerate(names)}
     for name in columns:
-        if name not in known:
-            near = nearest(name, known)
+        if name not in place_of:
+            near = nearest(name, names)
             meant = f". Did you mean {near!r}?" if near else "."
             raise UserError(
-                f"{source}: x has no column {name!r}{meant} Its columns: {', '.join(known)}"
+                f"{source}: x has no column {name!r}{meant} Its columns: {', '.join(names)}"
             )
-    return x[list(columns)].to_numpy(np.float32)
+    return columns_at(x, [place_of[name] for name in columns])
 
 
-def reordered(x: Nested, names: Sequence[str], columns: Sequence[str], source: str) -> Nested:
-    """Returns the inputs with their columns in the order of the training data.
+def reordered(table: Nested, training: Nested, source: str) -> Nested:
+    """Returns inputs or targets with their columns in the order of the training data.
 
-    names: the columns of ``x``. columns: the columns of the training data.
-    Raises: UserError if ``names`` and ``columns`` do not contain the same columns.
+    Raises: UserError if the two do not have the same columns.
     """
-    if len(names) != np.shape(x)[-1] or list(names) == list(columns):
-        return x
-    if {*names} != {*columns}:  # the files may differ in letter case
-        names, columns = ([name.casefold() for name in some] for some in (names, columns))
-    if {*names} != {*columns}:
+    names = columns_of(table)
+    wanted = columns_of(training)
+    if not (names and wanted):
+        return table
+    are_listed = origin_of(table).columns_are_listed or origin_of(training).columns_are_listed
+    if are_listed and {*names} != {*wanted}:
+        return table
+    places = matching_places(names, wanted, source, "dataset()")
+    if places is None:
         how = "Read all files with the same features=[…]."
-        if hasattr(x, "reindex"):
+        if hasattr(table, "reindex"):
             how = "Use x_test.reindex(columns=x_train.columns, fill_value=0)."
-        raise UserError(
-            f"{source} has the columns {', '.join(names)}, but the training data has "
-            f"{', '.join(columns)}. {how}"
-        )
-    order = [names.index(name) for name in columns]
-    return x.iloc[:, order] if hasattr(x, "iloc") else x[:, order]
+        raise UserError(f"{source} {differences(names, wanted)}, unlike the training data. {how}")
+    return columns_at(table, places)
 
 
 def in_classes(y: Nested, classes: Sequence[str], source: str) -> Nested:
@@ -194,30 +219,47 @@ def in_classes(y: Nested, classes: Sequence[str], source: str) -> Nested:
 
 
 def check_same_kind(
-    found: tuple[Nested, Nested], training: tuple[Nested, Nested], are_declared: bool, source: str
+    examples: tuple[Nested, Nested],
+    training: tuple[Nested, Nested],
+    are_declared: bool,
+    source: str,
 ) -> None:
     """Check that examples from files fit the training examples: they must have the same units, and
     the same kind of targets (classes or numbers). Raises: UserError.
 
     are_declared: whether the task names its classes.
     """
-    here, there = ([origin_of(one) for one in pair] for pair in (found, training))
-    if here[0].line and there[0].line and here[0].units != there[0].units:
-        units = (", ".join(one.units) or "no units" for one in (here[0], there[0]))
+    inputs, targets = map(origin_of, examples)
+    training_inputs, training_targets = map(origin_of, training)
+    if inputs.line and training_inputs.line and inputs.units != training_inputs.units:
         raise UserError(
-            "{}: the file has {}, but the file of the training data has {}. Use the same "
-            "units.".format(source, *units)
+            f"{source}: the file has {', '.join(inputs.units) or 'no units'}, but the file of the "
+            f"training data has {', '.join(training_inputs.units) or 'no units'}. Use the same "
+            "units."
         )
-    if are_declared or not (here[1].line and there[1].line):
+    if are_declared or not (targets.line and training_targets.line):
         return
-    words, numbers = sorted((here[1], there[1]), key=lambda one: not one.classes)
-    are_bits = tuple(map(str.casefold, words.classes)) in _BITS
-    in_folders = words is here[1] and _are_numbers(words.classes)  # pictures in folders 0, 1, 2
-    if words.classes and not (numbers.classes or are_bits or in_folders):
+    if bool(targets.classes) == bool(training_targets.classes):
+        return
+    classes = targets.classes or training_targets.classes
+    are_bits = tuple(map(str.casefold, classes)) in _BITS
+    in_folders = bool(targets.classes) and _are_numbers(classes)  # pictures in folders 0, 1, 2
+    if not (are_bits or in_folders):
         raise UserError(
-            f"{source}: the targets are the classes {', '.join(words.classes)} in one file, but "
+            f"{source}: the targets are the classes {', '.join(classes)} in one file, but "
             "numbers in the other. Read all files with the same classes=[…]."
         )
+
+
+def renumbered_owners(owners: NDArray[Any], training: NDArray[Any] | None) -> NDArray[Any]:
+    """Returns the owners of test examples with the numbers that their names have in the training
+    data. An owner without training data becomes -1. Without names, the numbers stay unchanged.
+    """
+    names = origin_of(owners).clients
+    number_of = {name: number for number, name in enumerate(origin_of(training).clients)}
+    if not any(name in number_of for name in names):
+        return owners
+    return np.take([number_of.get(name, -1) for name in names], owners)
 
 
 def renumbered(y: Nested, names: Sequence[str], classes: Sequence[str], source: str) -> Nested:

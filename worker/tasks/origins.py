@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,10 +26,16 @@ class Origin(NamedTuple):
     line: str = ""
     #: The classes' names, in the order of their numbers.
     classes: tuple[str, ...] = ()
-    #: The names of the array's columns, in order. () if the user chose the columns.
+    #: The names of the array's columns, in order.
     columns: tuple[str, ...] = ()
     #: The columns that have a unit in the file, such as "weight in kg", in alphabetical order.
     units: tuple[str, ...] = ()
+    #: Whether the user listed the columns. Another file may then have other names for them.
+    columns_are_listed: bool = False
+    #: For an array of owners: the clients' names, in the order of their numbers.
+    clients: tuple[str, ...] = ()
+    #: Whether the line contains a warning.
+    has_doubts: bool = False
 
 
 #: The origin of each array that still exists, by the id of the array that owns the memory.
@@ -37,8 +43,8 @@ _of_array: dict[int, Origin] = {}
 #: The largest number of lines that wait to be logged. Without this limit, the lines would fill the
 #: memory of a long session that reads many files.
 _MAX_WAITING = 8
-#: Lines about files that have not been logged yet, in order.
-_waiting: dict[str, None] = {}
+#: Lines about files that have not been logged yet, in order, each with its level.
+_waiting: dict[str, int] = {}
 #: Lines that were logged since the last run ended.
 _logged: set[str] = set()
 
@@ -52,10 +58,10 @@ def note(origin: Origin, array: NDArray[Any]) -> None:
         weakref.finalize(array, _of_array.pop, id(array), None).atexit = False
     _of_array[id(array)] = origin
     if origin.line and origin.line not in _logged:
-        _waiting[origin.line] = None
+        _waiting[origin.line] = _level(origin)
         if len(_waiting) > _MAX_WAITING:
             del _waiting[next(iter(_waiting))]
-        _tell([origin.line])
+        _tell({origin.line: _level(origin)})
 
 
 def origin_of(array: object) -> Origin:
@@ -69,8 +75,8 @@ def tell_of(arrays: Iterable[object]) -> None:
 
     Arrays have no known file if the task has computed them, for example by scaling.
     """
-    lines = [origin.line for origin in map(origin_of, arrays) if origin.line]
-    _tell(lines or [*_waiting])
+    levels = {origin.line: _level(origin) for origin in map(origin_of, arrays) if origin.line}
+    _tell(levels or dict(_waiting))
 
 
 def forget_logged() -> None:
@@ -78,14 +84,26 @@ def forget_logged() -> None:
     _logged.clear()
 
 
-def _tell(lines: Iterable[str]) -> None:
-    if not log.isEnabledFor(logging.INFO):
-        return
-    for line in lines:
+def _level(origin: Origin) -> int:
+    return logging.WARNING if origin.has_doubts else logging.INFO
+
+
+def _tell(levels: Mapping[str, int]) -> None:
+    for line, level in levels.items():
+        if not _is_heard(level):
+            continue
         _waiting.pop(line, None)
         if line not in _logged:
             _logged.add(line)
-            log.info("%s", line)
+            log.log(level, "%s", line)
+
+
+def _is_heard(level: int) -> bool:
+    """Returns whether a handler would get a line of this level."""
+    if not log.isEnabledFor(level):
+        return False
+    handlers = [*logging.getLogger("fluffle").handlers, *logging.getLogger().handlers]
+    return level == logging.INFO or any(type(h) is not logging.NullHandler for h in handlers)
 
 
 def _owner(array: Any) -> Any:

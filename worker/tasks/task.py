@@ -28,9 +28,10 @@ from fluffle.worker.tasks.declared import (
     renumbered,
     reordered,
 )
+from fluffle.worker.tasks.frames import as_float32, column_names, numeric
 from fluffle.worker.tasks.origins import origin_of, tell_of
 from fluffle.worker.tasks.partitions import held_out, noisy, partition, tell_of_others
-from fluffle.worker.tasks.structure import count_of, is_structured, leaves, mapped
+from fluffle.worker.tasks.structure import count_of, is_structured, leaves, mapped, named_leaves
 
 if TYPE_CHECKING:
     import keras
@@ -329,36 +330,49 @@ class StreamedTask(Task):
         return np.zeros(0, np.int32)
 
 
-def _as_declared(task: Task, part: str, found: Examples) -> Examples:
+def _as_declared(task: Task, part: str, given: Examples) -> Examples:
     """Returns the examples with the task's classes and columns. Raises: UserError."""
-    x, y = found
-    columns, classes = names_of(task.columns), names_of(task.classes)
-    if columns is not None and not is_structured(x):
-        x = in_columns(x, columns, f"{part}()")
-    names = _columns_of(x)
+    source = f"{part}()"
+    columns = names_of(task.columns)
+    classes = names_of(task.classes)
     training = Examples(None, None)
+    arrays = [*leaves(given.x), *leaves(given.y)]
+    have_names = any(column_names(array) or any(origin_of(array)) for array in arrays)
     # Sites must declare their classes, and do not take them from the training data.
-    if part != "dataset" and task.clients and (names or any(any(origin_of(one)) for one in found)):
+    if part != "dataset" and task.clients and have_names:
         training = _training(task, part)
-    check_same_kind(found, training, classes is not None, f"{part}()")
-    if names and (to_learn_from := _columns_of(training.x)):
-        x = reordered(x, names, to_learn_from, f"{part}()")
+    check_same_kind(given, training, classes is not None, source)
+    if columns is None or is_structured(given.x):
+        x = _like_training(given.x, training.x, source)
+    else:
+        x = in_columns(given.x, columns, source)
+        if column_names(x):
+            x = as_float32(x, f"{source}: x")
+    y = _like_training(given.y, training.y, source)
     if is_structured(y):
         return Examples(x, y)
     if read_as := origin_of(y).classes:
         to_learn = origin_of(training.y).classes if classes is None else classes
         if to_learn:
-            y = renumbered(y, read_as, to_learn, f"{part}()")
+            y = renumbered(y, read_as, to_learn, source)
     if classes is not None:
-        y = in_classes(y, classes, f"{part}()")
+        y = in_classes(y, classes, source)
     return Examples(x, y)
 
 
-def _columns_of(x: Nested) -> tuple[str, ...]:
-    """Returns the names of the columns of a data frame or an array's file, or () if unknown."""
-    if is_structured(x):
-        return ()
-    return origin_of(x).columns or names_of([*getattr(x, "columns", ())]) or ()
+def _like_training(values: Nested, training: Nested, source: str) -> Nested:
+    """Returns inputs or targets in which each table has one type of numbers, and the columns in
+    the order of the training data. Raises: UserError.
+    """
+    in_training = dict(named_leaves(training, ""))
+    arrays = [
+        numeric(reordered(array, in_training.get(name), source))
+        for name, array in named_leaves(values, "")
+    ]
+    if all(new is old for new, old in zip(arrays, leaves(values), strict=True)):
+        return values
+    remaining = iter(arrays)
+    return mapped(lambda _: next(remaining), values)
 
 
 def _training(task: Task, part: str) -> Examples:

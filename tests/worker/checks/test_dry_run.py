@@ -131,7 +131,7 @@ ERRORS = tuple(keras.metrics.MeanAbsoluteError(name=f"error_{k}") for k in range
         ({"dataset": lambda self: Examples(TABLE, Y)}, "column 'colour' is text ('red')"),
         ({"dataset": lambda self: Examples(TABLE.to_numpy(), Y)}, "column 1 is text ('red')"),
         (
-            {"dataset": lambda self: Examples(TABLE.assign(colour=True), Y)},
+            {"dataset": lambda self: Examples(TABLE.assign(colour=True).to_numpy(), Y)},
             "the columns have several types of numbers. Use x.astype('float32')",
         ),
         ({"dataset": lambda self: {"x": X}}, "dataset() returned a dict. Return Examples"),

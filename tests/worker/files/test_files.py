@@ -56,11 +56,13 @@ def test_an_npz_file_for_each_client(tmp_path: Path) -> None:
     # Given sites 2 and 10, and a file that a system left about
     save_npz(tmp_path / "site-10.npz", x=np.ones((3, 2), np.float32), y=[1, 1, 1])
     save_npz(tmp_path / "site-2.npz", x=np.zeros((1, 2), np.float32), y=[0])
+    save_npz(tmp_path / "site-3.npz", x=[], y=[])
     write(tmp_path / "._site-2.npz", "?")
     # When they are read
     data = read_npz(tmp_path)
     # Then clients are in people's order, and dtypes are those of the files
     assert data.clients == ("site-2", "site-10")
+    assert data.doubts == ("1 client without examples is left out: site-3",)
     assert data.y.tolist() == [0, 1, 1, 1]
     assert whose(data) == ["site-2", "site-10", "site-10", "site-10"]
     assert data.x.dtype == np.float32
@@ -77,8 +79,13 @@ def test_one_npz_file_with_names_of_clients_or_without(tmp_path: Path) -> None:
     assert read_npz(path, client="who").clients == ("EMEA", "NA")
     x = np.ones((3, 4, 4)) * np.array([0.9, 200, 0.8]).reshape(3, 1, 1)
     path = save_npz(tmp_path / "all.npz", x=x, y=[0, 1, 0], who=["a", "b", "a"])
-    with pytest.raises(UserError, match=r"largest value in x is 0\.9 for a, but 200 for b"):
-        read_npz(path, client="who")
+    assert (
+        "largest value in x is 0.9 for a, but 200 for b" in read_npz(path, client="who").doubts[0]
+    )
+    days = np.array(["2024-01-01", "2024-01-02"], "datetime64[D]")
+    path = save_npz(tmp_path / "all.npz", x=[1j, 2j], y=[0, 1], who=days)
+    data = read_npz(path, client="who")
+    assert (data.x.tolist(), data.clients) == ([1j, 2j], ("2024-01-01", "2024-01-02"))
     path = save_npz(tmp_path / "all.npz", x=np.arange(3), y=[0, 1, 0], who=[2.0, np.nan, 1])
     with pytest.raises(UserError, match="in the array who, example 1 has the value 'nan'"):
         read_npz(path, client="who")
@@ -97,10 +104,6 @@ def test_one_npz_file_with_names_of_clients_or_without(tmp_path: Path) -> None:
         (
             lambda f: save_npz(f / "a.npz", x=[1, 2], y=[1]),
             "{}/a.npz has 2 examples in x, but 1 in y",
-        ),
-        (
-            lambda f: save_npz(f / "a.npz", x=[1j], y=[1]),
-            "{}/a.npz: the array 'x' has dtype complex128",
         ),
     ],
 )

@@ -158,14 +158,57 @@ def test_a_test_folder_is_numbered_as_the_training_folder_beside_it(tmp_path: Pa
             read_images(tmp_path, size=(2, 2), by_client=by_client)
 
 
-def test_one_class_under_two_names_is_refused(tmp_path: Path) -> None:
+def test_one_class_under_two_names_gets_a_warning(tmp_path: Path) -> None:
     save(UPRIGHT, tmp_path / "anna" / "Cat" / "1.png")
     save(UPRIGHT, tmp_path / "berta" / "cat" / "1.png")
-    with pytest.raises(UserError, match=r"anna/Cat and .*berta/cat would be two classes"):
-        read_images(tmp_path, size=(2, 2), by_client=True)
+    (tmp_path / "carl").mkdir()
+    data = read_images(tmp_path, size=(2, 2), by_client=True)
+    assert (data.classes, data.clients) == (("Cat", "cat"), ("anna", "berta"))
+    assert "anna/Cat and berta/cat are read as two classes" in data.understood
+    assert "1 client without examples is left out: carl" in data.understood
     # But the letters a and A in one folder are two
     save(UPRIGHT, tmp_path / "anna" / "cat" / "1.png")
     assert read_images(tmp_path / "anna", size=(2, 2)).classes == ("Cat", "cat")
+
+
+def test_masks_beside_photos_are_no_examples(tmp_path: Path) -> None:
+    for name in ("cat/a.png", "cat/a_mask.tif", "dog/b.jpg", "dog/b_mask.tif", "fox/c.tif"):
+        save(UPRIGHT, tmp_path / name)
+    data = read_images(tmp_path, size=(2, 2))
+    assert data.y.tolist() == [0, 1, 2]
+    assert "not read: cat/a_mask.tif, dog/b_mask.tif. To read them" in data.doubts[0]
+    for files, labels in (("*", [0, 0, 1, 1, 2]), ("*_MASK.*", [0, 1]), ("!*_mask.*", [0, 1, 2])):
+        data = read_images(tmp_path, size=(2, 2), files=files)
+        assert (data.y.tolist(), data.doubts) == (labels, ())
+
+
+def test_a_white_shape_on_a_transparent_ground_stays_visible(tmp_path: Path) -> None:
+    shape = np.full((6, 4, 4), 255, np.uint8)
+    shape[0] = [*RED, 0]
+    path = save(shape, tmp_path / "icons" / "a.png")
+    assert seen(path)[:2, 0].tolist() == [[0, 0, 0], WHITE]
+    assert "put on black: a.png" in read_images(tmp_path, size=(6, 4)).doubts[0]
+    assert seen(path, background="blue")[:2, 0].tolist() == [BLUE, WHITE]
+    assert seen(path, background=None)[:2, 0].tolist() == [RED, WHITE]
+    with pytest.raises(UserError, match="background='plaid' must be a colour"):
+        seen(path, background="plaid")
+
+
+def test_arguments_give_the_stored_direction_and_the_order_of_text(tmp_path: Path) -> None:
+    path = save(UPRIGHT, tmp_path / "2" / "a.png", **on_its_side())
+    assert seen(path, rotate=False).tolist() == UPRIGHT.tolist()
+    save(UPRIGHT, tmp_path / "10" / "a.png")
+    data = read_images(tmp_path, size=(2, 2), class_order="text")
+    assert (data.classes, data.y.tolist()) == (("10", "2"), [1, 0])
+
+
+def test_the_user_names_the_value_of_white(tmp_path: Path) -> None:
+    grey = save(np.full((6, 4), 2048, np.uint16), tmp_path / "grey" / "cats" / "a.png")
+    assert seen(grey, max_value=4095).max() == 128
+    grey.write_bytes(in_16_bits(2048))
+    assert seen(grey, max_value=4095).max() == 128
+    fractions = save(np.full((6, 4), 0.2, np.float32), tmp_path / "float" / "cats" / "a.tif")
+    assert seen(fractions, max_value=1).max() == 51
 
 
 def measured(values: Any) -> Callable[[Path], object]:

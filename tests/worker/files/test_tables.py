@@ -234,46 +234,56 @@ def test_a_target_of_words_or_codes_has_classes(
 @pytest.mark.parametrize(
     ("spelled", "says"),
     [
-        (
-            ["12.5", "?", "30"],
-            "line 3, column 'price': '?' is a missing value. Fill the cell or remove",
-        ),
-        (["yes", "n/a"], "line 3, column 'price': 'n/a' is a missing value"),
-        (["1", "01"], "line 3, column 'price': '01' and '1' can be the same number or two"),
-        (["1", "2", "3+"], "line 4, column 'price': '3+' is not a number, but 2 of 3 cells are"),
-        (
-            ["1.234", "5"],
-            "line 2, column 'price': '1.234' is 1.234 with a decimal point, but 1234 with",
-        ),
-        (
-            ["1,234", "5"],
-            "line 2, column 'price': '1,234' is 1234 with a decimal point, but 1.234 with",
-        ),
-        (["01/02/2024", "03/02/2024"], "line 2, column 'price': '01/02/2024' is a date"),
-        (["5 kg", "300 g"], "line 2, column 'price': '5 kg' has another unit than '300 g'"),
-        (["50 %", "0.5"], "line 2, column 'price': '50 %' has a unit, but '0.5' has no unit"),
-        (["mild", "Mild", "mild"], "line 3, column 'price': 'Mild' is spelled 'mild' in other"),
-        (["yes", "no", "Y"], "line 4, column 'price': 'Y' is spelled 'yes' in other rows"),
-        (["mild", "None"], "line 3, column 'price': 'None' is a missing value"),
-        (["mild", "#WERT!"], "line 3, column 'price': '#WERT!' is a missing value"),
-        (["ja", "k.A."], "line 3, column 'price': 'k.A.' is a missing value"),
-        (["12.5 mph", "9 mph"], "line 2, column 'price': '12.5 mph' can be a number or a class"),
-        (["~5", "~6.5"], "If the cells are numbers, remove '~'"),
-        (["$1.5M", "$2M"], "If the cells are numbers, remove 'M'"),
-        (["(350)", "(1.200,50)"], "If the cells are numbers, write a minus before each"),
-        (["2-Jan", "3-Apr"], "line 2, column 'price': '2-Jan' is a date"),
-        (["Fri, 3 May 2024", "Sat, 4 May 2024"], "'Fri, 3 May 2024' is a date"),
+        (["12.5", "?", "30"], "line 3, column 'price': '?' is a missing value. Correct the cell"),
+        (["0", "1", "unknown"], "line 4, column 'price': 'unknown' is a missing value"),
+        (["12.5", "9.25", "1o.5"], "line 4, column 'price': '1o.5' is not a number, but 2 of 3"),
+        (["1,234", "5"], "line 2, column 'price': '1,234' is 1234 with a decimal point, but 1.234"),
+        ([f"{n}.5 mph" for n in range(13)], "'0.5 mph' looks like a number with extra text"),
+        ([f"{n}.5 mph" for n in range(101)] * 3, "'0.5 mph' looks like a number with extra text"),
+        (["300 g", *(f"{n} kg" for n in range(13))], "'300 g' has another unit than '12 kg'"),
+        ([f"{n}/02/2024" for n in range(1, 14)], "line 2, column 'price': '1/02/2024' is a date"),
     ],
 )
-def test_a_target_that_is_not_clear_is_refused_and_classes_decide(
+def test_a_target_that_is_not_clear_is_refused_and_an_argument_decides(
     tmp_path: Path, spelled: list[str], says: str
 ) -> None:
     path = save(tmp_path / "prices.csv", "\n".join(["n;price", *(f"1;{cell}" for cell in spelled)]))
     with pytest.raises(UserError, match=re.escape(says)):
         read_csv(path, target="price")
-    listed = sorted(set(spelled))
-    data = read_csv(path, target="price", classes=listed)
-    assert [listed[y] for y in data.y] == spelled
+    for data in (
+        read_csv(path, target="price", classes=sorted(set(spelled))),
+        read_csv(path, target="price", target_kind="classes"),
+    ):
+        assert [data.classes[y] for y in data.y] == spelled
+
+
+@pytest.mark.parametrize(
+    ("spelled", "warns"),
+    [
+        (["0", "1", "2", "3+"], "'3+' is not a number, but 3 of 4 cells are"),
+        (["250.01", "V57", "428", "E885"], "'V57' is not a number, but 2 of 4 cells are"),
+        (["None", "mild", "severe"], "None in 1 row is read as a class"),
+        (["-", "1+", "2+"], "- in 1 row is read as a class"),
+        (["mild", "#WERT!"], "#WERT! in 1 row is read as a class"),
+        (["08:00", "12:00"], "'08:00' is a date or a time"),
+        (["Fri, 3 May 2024", "2-Jan"], "'Fri, 3 May 2024' is a date or a time"),
+        (["500MB", "1GB"], "'500MB' has another unit than '1GB'"),
+        (["1.6L", "2.0L"], "'1.6L' looks like a number with extra text"),
+        (["(350)", "(1.200,50)"], "'(350)' looks like a number with extra text"),
+        (["mild", "Mild"], "'Mild' and 'mild' are each read as a class"),
+        (["yes", "no", "Y"], "'Y' and 'yes' are each read as a class"),
+    ],
+)
+def test_doubtful_classes_are_read_with_a_warning_that_an_argument_ends(
+    tmp_path: Path, spelled: list[str], warns: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = save(tmp_path / "kinds.csv", "\n".join(["n;kind", *(f"1;{cell}" for cell in spelled)]))
+    data = read_csv(path, target="kind")
+    assert [data.classes[y] for y in data.y] == spelled
+    assert [(record.levelname, warns in record.message) for record in caplog.records] == [
+        ("WARNING", True)
+    ]
+    assert read_csv(path, target="kind", target_kind="classes").doubts == ()
 
 
 def test_the_user_decides_what_the_decimal_mark_and_the_delimiter_are(tmp_path: Path) -> None:
@@ -300,8 +310,9 @@ def test_clients_whose_names_differ_in_what_is_not_seen_are_one(tmp_path: Path) 
     path = save(tmp_path / "calls.csv", text)
     assert read_csv(path, target="left", client="ward").clients == ("north w",)
     save(path, text.replace("north\u00a0w", "North W"))
-    with pytest.raises(UserError, match="line 3, column 'ward': 'North W' is spelled 'north w'"):
-        read_csv(path, target="left", client="ward")
+    data = read_csv(path, target="left", client="ward")
+    assert data.clients == ("North W", "north w")
+    assert "ward: 'North W' and 'north w' are each read as a client" in data.understood
 
 
 def test_numbers_that_a_spreadsheet_has_shortened_are_not_names(tmp_path: Path) -> None:
@@ -342,8 +353,7 @@ def test_a_parquet_file_of_a_database_and_of_pandas(tmp_path: Path) -> None:
     data = read_parquet(path, target="price", **given)
     assert (data.y.tolist(), data.clients) == ([12.5, 30.25], ("a", "b"))
     assert data.understood.endswith("out: column __index_level_0__ (row numbers), 1 column (day)")
-    with pytest.raises(UserError, match="row 1, column 'day': '2024-01-02' is a date"):
-        read_parquet(path, target="day", **given)
+    assert read_parquet(path, target="day", **given).classes == ("2024-01-02",)
 
 
 def test_the_index_of_a_data_frame_is_not_learnt_from(tmp_path: Path) -> None:
@@ -400,15 +410,12 @@ def test_numbers_of_a_workbook_say_nothing_of_how_texts_beside_them_are_spelled(
 ) -> None:
     rows = [["age", "price"], [1, 12.5], [2, "1.234"], [3, 7]]
     path = save_workbook(tmp_path / "prices.xlsx", A=rows)
-    with pytest.raises(
-        UserError, match=r"row 3, column 'price': '1.234' is .* with a decimal point"
-    ):
-        read_csv(path, target="price")
+    assert "price: 1.234 is read as 1.234" in read_csv(path, target="price").understood
     assert read_csv(path, target="price", decimal=",").y.tolist() == [12.5, 1234, 7]
     rows[2][1] = "5 kg"
     save_workbook(path, A=rows)
     with pytest.raises(UserError, match="'5 kg' has a unit, but '7' has no unit"):
-        read_csv(path, target="price")
+        read_csv(path, target="age")
     names = [["who", "age", "pain"], ["b", 1, 0], [1.5, 2, 1], [7, 3, 1]]
     save_workbook(path, A=names)
     assert read_csv(path, target="pain", client="who").clients == ("1.5", "7", "b")
@@ -420,7 +427,15 @@ def test_a_folder_of_tables_of_several_kinds(tmp_path: Path) -> None:
     save(tmp_path / "site-3.csv.gz", gzip.compress(b"pain,age\n0,3\n"))
     save_workbook(tmp_path / "site-10.xlsx", A=[["age", "pain"], [2, 1]])
     save(tmp_path / "notes.txt", "by hand")
-    data = read_csv(tmp_path, target="pain")
+    plain = read_csv(tmp_path, target="pain")
+    assert plain.clients == ("site-10",)
+    assert plain.doubts == (
+        (
+            "files of another format are not read: site-2.xlsx, site-3.csv.gz. To read them, add "
+            'files="*"'
+        ),
+    )
+    data = read_csv(tmp_path, target="pain", files="*")
     assert data.clients == ("site-2", "site-3", "site-10")
     assert data.x.tolist() == [[2], [3], [1]]
     assert data.understood == (
@@ -463,18 +478,17 @@ def test_files_of_one_folder_have_the_same_units(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("first", "second", "says"),
     [
-        ("north,1,no", "North,2,no", r"'ward': 'North' in .*b\.csv is spelled 'north' in .*a\.csv"),
-        ("north,1,no", "north,2,No", r"'pain': 'No' in .*b\.csv is spelled 'no' in .*a\.csv"),
-        ("7,1,no", "7.0,2,no", r"'ward': '7\.0' in .*b\.csv is spelled '7' in .*a\.csv"),
+        ("north,1,no", "North,2,no", "ward: 'North' and 'north' are each read as a client"),
+        ("north,1,no", "north,2,No", "pain: 'No' and 'no' are each read as a class"),
+        ("7,1,no", "7.0,2,no", "1 client by ward"),
     ],
 )
-def test_files_of_one_folder_spell_names_in_one_way(
+def test_spellings_are_compared_across_the_files_of_a_folder(
     tmp_path: Path, first: str, second: str, says: str
 ) -> None:
     save(tmp_path / "a.csv", f"ward,age,pain\n{first}\n")
     save(tmp_path / "b.csv", f"ward,age,pain\n{second}\n")
-    with pytest.raises(UserError, match=says):
-        read_csv(tmp_path, target="pain", client="ward")
+    assert says in read_csv(tmp_path, target="pain", client="ward").understood
 
 
 @pytest.mark.parametrize(
@@ -509,10 +523,10 @@ def test_columns_that_are_probably_meant_otherwise_are_said(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("named", "says"),
     [
-        ({"target": "pain", "features": ["age", "pain"]}, "name the column 'pain' twice"),
-        ({"target": "pain", "features": ["age", "Age"]}, "name the column 'age' twice"),
-        ({"target": "pain", "client": "part"}, "column 'part' has test and train. These are parts"),
-        ({"target": "pain", "client": "day"}, "'2024-05-01 00:00:00' is spelled '2024-05-01' in"),
+        ({"target": "pain", "features": ["age", "pain"]}, "together name pain twice"),
+        ({"target": "pain", "features": ["age", "Age"]}, "together name age twice"),
+        ({"target": "pain", "client": "part"}, "part: test and train are read as clients"),
+        ({"target": "pain", "client": "day"}, "and '2024-05-01 00:00:00' are each read as a"),
     ],
 )
 def test_columns_that_are_named_for_what_they_are_not(
@@ -520,8 +534,8 @@ def test_columns_that_are_named_for_what_they_are_not(
 ) -> None:
     text = "part,day,age,pain\ntrain,2024-05-01,5,1\ntest,2024-05-01 00:00:00,6,0\n"
     path = save(tmp_path / "visits.csv", text)
-    with pytest.raises(UserError, match=re.escape(says)):
-        read_csv(path, **{"features": ["age"], **named})
+    (doubt,) = read_csv(path, **{"features": ["age"], **named}).doubts
+    assert says in doubt
 
 
 def test_a_code_page_of_windows_matters_to_words_alone(tmp_path: Path) -> None:
@@ -558,8 +572,6 @@ def test_numbers_may_be_declared_as_classes(tmp_path: Path) -> None:
         (b'n,pain\n1,"a\nb"\n\n2,b,c\n', "line 5 has 3 cells, but the header has 2 columns"),
         (b"pain,height\nyes,12,5\nno,9,25\n", "line 2 has 3 cells, but the header has 2"),
         (b'n,pain\n1,"a\nb"\n\nx,b\n', "line 5, column 'n': 'x' is not a number"),
-        (b"n,,pain\n1,1.5,a\n2,1.5,b\n", "column 2 has values but no name"),
-        (b"n,,pain\n1,7,a\n2,4,b\n", "column 2 has values but no name"),
         (b",n,pian\n0,1,a\n", "has no column 'pain'. Did you mean 'pian'? Its columns: , n, pian"),
         (
             b'n,pain\n1,"a\n2,b\n3,c\n',
@@ -633,16 +645,16 @@ def test_a_damaged_table_is_read_or_refused_in_one_line(tmp_path: Path) -> None:
         (
             ["12.5", "-999", "0", "-999"],
             (
-                "place: -999 in 2 rows is read as a number. If this number means a missing value, "
-                "correct or remove these rows"
+                "place: -999 in 2 rows is read as a number. If it means a missing value, add "
+                "drop_rows_with=['-999']"
             ),
         ),
         (["12.5", "-999", "-3"], ""),
         (
             ["34", "999", "81", "999"],
             (
-                "place: 999 in 2 rows is read as a number. If this number means a missing value, "
-                "correct or remove these rows"
+                "place: 999 in 2 rows is read as a number. If it means a missing value, add "
+                "drop_rows_with=['999']"
             ),
         ),
         (["34", "999", "881"], ""),
@@ -676,8 +688,8 @@ def test_a_class_or_client_that_may_be_a_missing_value_is_said(tmp_path: Path) -
     text = "ward,age,pain\nnorth,5,ja\nunknown,6,nein\nnorth,7,unbekannt\n"
     data = read_csv(save(tmp_path / "visits.csv", text), target="pain", client="ward")
     assert data.classes == ("ja", "nein", "unbekannt")
-    assert "pain: unbekannt in 1 row is read as a class. If this class" in data.understood
-    assert "ward: unknown in 1 row is read as a client. If this client" in data.understood
+    assert "pain: unbekannt in 1 row is read as a class. If it means" in data.understood
+    assert "ward: unknown in 1 row is read as a client. If it means" in data.understood
 
 
 def test_people_may_be_called_like_statistics(tmp_path: Path) -> None:
@@ -687,23 +699,25 @@ def test_people_may_be_called_like_statistics(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "how"),
+    "names",
     [
-        (["train", "test"], "Read each part separately, beginning with .*train.csv"),
-        (
-            ["visits_train", "visits-test", "notes"],
-            "Read each part separately, beginning with .*visits_train.csv",
-        ),
-        (["a-train", "a-test", "b-train", "b-test"], "Move the files of each part into a folder"),
+        ["train", "test"],
+        ["visits_train", "visits-test", "notes"],
+        ["a-train", "a-test", "b-train", "b-test"],
     ],
 )
-def test_training_and_test_files_are_not_clients(
-    tmp_path: Path, names: list[str], how: str
-) -> None:
+def test_training_and_test_files_are_not_clients(tmp_path: Path, names: list[str]) -> None:
     for name in names:
         save(tmp_path / f"{name}.csv", VISITS)
-    with pytest.raises(UserError, match=f"not clients. {how}"):
-        read_csv(tmp_path, target="pain", client="ward")
+    named = {"target": "pain", "features": ["age"]}
+    with pytest.raises(UserError, match=r'not clients. Read each part .* files="\*train\*"'):
+        read_csv(tmp_path, **named)
+    training = read_csv(tmp_path, files="*train*", **named)
+    assert training.clients == tuple(name for name in names if "train" in name)
+    # But a column can name the clients of all files
+    together = read_csv(tmp_path, client="ward", **named)
+    assert len(together.y) == 4 * len(names)
+    assert "are read together. To read only one, name it in files=" in together.doubts[0]
 
 
 @pytest.mark.parametrize(
@@ -725,3 +739,30 @@ def test_the_pieces_of_one_table_are_not_clients(tmp_path: Path, names: list[str
     data = read_csv(tmp_path, target="pain", features=["age"])
     assert (len(data.y), data.owners) == (8, None)
     assert read_csv(tmp_path, target="pain", client="ward").clients == ("north", "south", "süd")
+    assert read_csv(tmp_path, target="pain", features=["age"], by_file=True).clients == (*names,)
+
+
+def test_formulas_that_were_never_computed_are_not_zeros(tmp_path: Path) -> None:
+    def with_formulas(results: tuple[int, int], settings: str) -> Path:
+        rows = [["age", "months", "pain"], [5, -2, 1], [6, -3, 0]]
+        path = save_workbook(tmp_path / "a.xlsx", A=rows)
+        with zipfile.ZipFile(path) as archive:
+            files = {name: archive.read(name).decode() for name in archive.namelist()}
+        with zipfile.ZipFile(path, "w") as archive:
+            for name, saved in files.items():
+                text = saved.replace("</sheets>", f"</sheets>{settings}")
+                for row, result in enumerate(results, 2):
+                    formula = f'<c r="B{row}"><f>A{row}*12</f><v>{result}</v></c>'
+                    text = text.replace(f"<c><v>-{row}</v></c>", formula)
+                archive.writestr(name, text)
+        return path
+
+    # Given a workbook as XlsxWriter saves it
+    to_compute = '<calcPr fullCalcOnLoad="1"/>'
+    path = with_formulas((0, 0), to_compute)
+    with pytest.raises(UserError, match="row 2, column 'months': the formula has no stored result"):
+        read_csv(path, target="pain")
+    assert read_csv(path, target="pain", features=["age"]).x.tolist() == [[5], [6]]
+    # But results that a program has stored count, also if they are 0
+    assert read_csv(with_formulas((0, 72), to_compute), target="pain").x[:, 1].tolist() == [0, 72]
+    assert read_csv(with_formulas((0, 0), ""), target="pain").x[:, 1].tolist() == [0, 0]

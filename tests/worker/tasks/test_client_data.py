@@ -68,10 +68,7 @@ def test_what_is_nobodys_is_split_as_a_whole() -> None:
             "y has dtype <U2 in the data of b, but int64 in",
         ),
         ({"a": (np.ma.masked_less([[1.0], [-9.0]], 0), [1, 2])}, "a: an array has masked values"),
-        (
-            {"a": (np.full((1, 4, 4), 200, np.uint8), [1]), "b": (np.full((1, 4, 4), 0.8), [1])},
-            "the largest value in x is 0.8 for b, but 200 for a",
-        ),
+        ({"a": ([], [])}, "none of these clients has an example"),
         ({"a": (1.0, [1])}, "a: x is not an array of numbers or text"),
         ({"a": ([None], [1])}, "a: x is not an array of numbers or text"),
     ],
@@ -81,10 +78,22 @@ def test_arrays_that_do_not_fit_are_named(clients: dict[str, Any], says: str) ->
         ClientData.of(clients)
 
 
+def test_pictures_that_only_one_client_has_scaled_get_a_warning() -> None:
+    whole = np.full((1, 4, 4), 200, np.uint8)
+    data = ClientData.of({"a": (whole, [1]), "b": (whole / 250, [1])})
+    assert "the largest value in x is 0.8 for b, but 200 for a" in data.doubts[0]
+
+
+def test_a_client_without_examples_is_left_out_and_counted() -> None:
+    data = ClientData.of({"a": ([], []), "b": ([[1.0]], [1]), "c": (np.ones((0, 1)), [])})
+    assert (data.clients, data.y.dtype.kind) == (("b",), "i")
+    assert data.understood == "ClientData.of: 2 clients without examples are left out: a, c"
+
+
 def test_time_series_of_a_house_and_a_factory_are_no_pictures() -> None:
     house, factory = np.full((2, 24, 2), 3.7), np.full((2, 24, 2), 180.5)
     data = ClientData.of({"house": (house, [0, 1]), "factory": (factory, [0, 1])})
-    assert data.x.max() == 180.5
+    assert (data.x.max(), data.doubts) == (180.5, ())
     named = ClientData.by_name(data.x, data.y, np.array(["b", "b", "a", "a"]), "a.npz")
     assert named.clients == ("a", "b")
 

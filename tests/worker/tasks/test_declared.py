@@ -149,7 +149,7 @@ def test_a_test_file_has_its_columns_in_the_order_of_the_training_file(tmp_path:
 
     assert inputs("test") == [[60, 2]]
     with pytest.raises(
-        UserError, match=r"test\(\) has the columns age, bmi, but the training data has"
+        UserError, match=r"test\(\) has the column bmi and lacks the column stay, unlike"
     ):
         inputs("strange")
 

@@ -1,0 +1,56 @@
+"""Warns of names of classes or clients that may not be meant as names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.worker.files import cells
+from fluffle.worker.files.understood import several
+from fluffle.worker.tasks.declared import PART
+
+
+def without_point_zero(names: NDArray[np.str_]) -> NDArray[np.str_]:
+    """If the names include both 7 and 7.0, as pandas may write them, returns them with only 7."""
+    distinct, rows = np.unique(names, return_inverse=True)
+    words: list[str] = distinct.tolist()
+    present = set(words)
+    for place, word in enumerate(words):
+        whole = re.sub(r"^(\d+)\.0+$", r"\1", word)
+        if whole in present:
+            words[place] = whole
+    return np.array(words, np.str_)[rows]
+
+
+def doubts_about(column: str, names: NDArray[np.str_], kind: str, can_drop: bool) -> Iterator[str]:
+    """Yields a warning for each name that may stand for a missing value or for another name.
+
+    names: the name in each row. kind: "class" or "client".
+    can_drop: whether the reader has the argument ``drop_rows_with``.
+    """
+    distinct, counts = np.unique(names, return_counts=True)
+    words: list[str] = distinct.tolist()
+    for word, count in zip(words, counts.tolist(), strict=True):
+        if cells.may_be_missing(word):
+            remedy = f"add drop_rows_with=[{word!r}]" if can_drop else "remove these rows"
+            yield (
+                f"{column}: {word} in {several(count, 'row')} is read as a {kind}. If it means a "
+                f"missing value, {remedy}"
+            )
+    spellings: dict[str, list[str]] = {}
+    for word in words:
+        spellings.setdefault(cells.alike(word), []).append(word)
+    for similar in [*spellings.values(), cells.two_spellings(words) or ()]:
+        if len(similar) > 1:
+            yield (
+                f"{column}: {similar[0]!r} and {similar[1]!r} are each read as a {kind}. If they "
+                "mean the same, use one spelling"
+            )
+    if kind == "client" and len(words) > 1 and all(map(PART.fullmatch, words)):
+        yield (
+            f"{column}: {' and '.join(words)} are read as clients. If they are parts of a data "
+            "set, read each part separately"
+        )

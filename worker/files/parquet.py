@@ -1,0 +1,46 @@
+"""Reads Parquet files."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import suppress
+from pathlib import Path
+
+import pyarrow as pa
+from pyarrow import parquet
+
+from fluffle.worker.aliases import ArrowColumn
+from fluffle.worker.files.sheets import NoRows, Sheet
+
+_UUID = pa.binary(16)
+
+
+def read_sheet(file: Path) -> Sheet:
+    """Returns the table in a Parquet file. Raises: OSError, ArrowException."""
+    table = parquet.ParquetFile(file).read()
+    if not table.num_rows or not table.num_columns:
+        raise NoRows(f"{file} has no rows")
+    index = (table.schema.pandas_metadata or {}).get("index_columns", [])
+    return Sheet(
+        table.column_names,
+        [_plain(column) for column in table.columns],
+        lambda row: f"row {row + 1}",
+        index=frozenset(name for name in index if isinstance(name, str)),
+    )
+
+
+def _plain(column: ArrowColumn) -> ArrowColumn:
+    """Returns categories, bytes and UUIDs as text, and other special types as they are stored."""
+    kind = column.type
+    if pa.types.is_dictionary(kind):
+        return _plain(column.cast(kind.value_type))
+    if isinstance(kind, pa.BaseExtensionType):
+        stored = pa.chunked_array([chunk.storage for chunk in column.chunks], kind.storage_type)
+        return _plain(stored)
+    if kind == _UUID:
+        texts = [cell and str(uuid.UUID(bytes=cell)) for cell in column.to_pylist()]
+        return pa.chunked_array([texts], pa.string())
+    if pa.types.is_binary(kind) or str(kind) == "string_view":
+        with suppress(pa.ArrowInvalid):
+            return column.cast(pa.string())
+    return column
