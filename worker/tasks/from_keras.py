@@ -79,8 +79,8 @@ def keras_task(
         # Error messages name the file of this module.
         "__module__": sys._getframe(1).f_globals.get("__name__"),
         "model": made,
-        "dataset": lambda self: _prepared(model, train, "dataset()"),
-        "test": lambda self: _prepared(model, test, "test()"),
+        "dataset": lambda self: _prepared(self, model, train, "dataset()"),
+        "test": lambda self: _prepared(self, model, test, "test()"),
         "class_weight": class_weight,
     }
     by_order = {"owners": owners, "sample_weight": sample_weight}
@@ -108,7 +108,7 @@ def _as_in(train: ClientData, test: ClientData) -> NDArray[Any] | None:
     return np.take(numbers, test.owners)
 
 
-def _prepared(model: Any, pair: Pair, part: str) -> Pair:
+def _prepared(task: Task, model: Any, pair: Pair, part: str) -> Pair:
     """Returns the examples after the preprocessing that a KerasHub model does in ``fit``.
 
     Other models need no preprocessing here, so the function returns ``pair`` unchanged. Raises:
@@ -119,7 +119,8 @@ def _prepared(model: Any, pair: Pair, part: str) -> Pair:
     if getattr(model, "preprocessor", None) is None or not hasattr(model, "preprocess_samples"):
         return pair
     if are_batches(pair):
-        pair = out_of_batches(pair, part)
+        batches = pair
+        pair = out_of_batches(batches, part, None if task.sorts_batches else lambda: batches)
     x, y, weights = keras.utils.unpack_x_y_sample_weight(model.preprocess_samples(*pair))
     if weights is not None:
         raise UserError(

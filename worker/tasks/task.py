@@ -100,6 +100,9 @@ class Task(ABC):
     #: Whether the validation share is taken from ``dataset()``. False for tasks that choose their
     #: own examples for clients or for the evaluation.
     holds_out: ClassVar[bool] = True
+    #: Whether examples that come in batches, such as a ``tf.data.Dataset``, are put in an arbitrary
+    #: order even if their own order is fixed.
+    sorts_batches: bool = False
 
     def __init__(self, clients: int, partition: PartitionTable, seed: int) -> None:
         self.clients = clients
@@ -415,7 +418,8 @@ def _asked(task: Task, part: str) -> Examples:
     found: Any = getattr(task, part)()
     if are_batches(found):
         _check_order(task, part, found)
-        found = out_of_batches(found, f"{part}()")
+        again = None if task.sorts_batches else getattr(task, part)
+        found = out_of_batches(found, f"{part}()", again)
     if _is_both(found):
         raise UserError(
             f"{part}() returned training and test examples. Return the training examples (x, y) "
@@ -447,7 +451,7 @@ def _check_order(task: Task, part: str, found: Any) -> None:
     for name in theirs.get(part, ()):
         if getattr(task, name)() is not None:
             raise UserError(
-                f"{part}() returned a {type(found).__name__}, which has no fixed order, but "
+                f"{part}() returned a {type(found).__name__}, whose order may change, but "
                 f"{name}() depends on the order. Return arrays from {part}(): Examples(x, y)."
             )
 

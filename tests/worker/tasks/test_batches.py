@@ -73,6 +73,37 @@ def test_all_readings_give_the_same_examples_in_the_same_order(data: Any) -> Non
     assert first.x.dtype == np.float32
 
 
+def test_windows_of_a_time_series_keep_their_order() -> None:
+    series = np.arange(44, dtype="float32")
+    windows = keras.utils.timeseries_dataset_from_array(series[:-1], series[4:], 4, batch_size=16)
+    task = given(windows)
+    targets = examples_of(task, "dataset").y
+    periods = [targets[task.client_indices(str(client))].tolist() for client in range(5)]
+    assert periods == series[4:].reshape(5, 8).tolist()
+    # But a task can ask for an arbitrary order
+    mixed = examples_of(given(windows, sorts_batches=True), "dataset").y.tolist()
+    assert mixed != sorted(mixed) == targets.tolist()
+
+
+def test_an_order_that_is_fixed_only_within_a_process_is_not_kept() -> None:
+    def shuffled_once() -> Any:
+        order = np.random.default_rng().permutation(50)
+        return tf.data.Dataset.from_tensor_slices((X[order], Y[order])).batch(8)
+
+    def cached(seed: int) -> Any:
+        return tf.data.Dataset.from_tensor_slices((X, Y)).shuffle(50, seed).cache().batch(8)
+
+    made_anew = examples_of(given(None, dataset=lambda self: shuffled_once()), "dataset")
+    assert made_anew.x.tolist() == read(cached(1)).x.tolist() == read(cached(2)).x.tolist()
+
+
+def test_a_split_after_a_shuffle_that_repeats_is_read() -> None:
+    data = tf.data.Dataset.from_tensor_slices((X, Y))
+    shuffled = data.shuffle(50, seed=0, reshuffle_each_iteration=False)
+    parts = [read(part.batch(8)).x.tolist() for part in (shuffled.take(10), shuffled.skip(10))]
+    assert sorted(parts[0] + parts[1]) == sorted(X.tolist())
+
+
 def test_a_data_loader_of_pytorch() -> None:
     torch = pytest.importorskip("torch")
     examples = torch.utils.data.TensorDataset(torch.tensor(X), torch.tensor(Y))
@@ -101,7 +132,9 @@ def ragged(index: tf.Tensor, y: tf.Tensor) -> Any:
     ("change", "says"),
     [
         (lambda data: data.repeat(), "that never ends. Remove repeat()"),
-        (lambda data: data.map(augmented), "gives different examples each time"),
+        (lambda data: data.map(augmented), "each time it is read. If the cause is random augm"),
+        (lambda data: data.shuffle(50).take(10), r"shuffled before take\(\) or skip\(\)"),
+        (lambda data: data.shuffle(50).skip(40), "reshuffle_each_iteration=False"),
         (lambda data: data.map(lambda x, y: (x, y, 1.0)), "returned batches of 3 parts"),
         (lambda data: data.map(lambda x, y: x), "returned batches of an array"),
         (lambda data: data.map(ragged), "Make these tensors dense"),
