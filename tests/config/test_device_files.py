@@ -79,6 +79,8 @@ def test_a_table_is_the_same_as_spreadsheets_write_it(tmp_path: Path, content: b
         ("trace", "", "is not a CSV file with the columns"),
         ("hardware", "root:x:0:0:secret:/root:/bin/bash\n", "is not a CSV file of devices"),
         ("hardware", "latency_s\nsecret\n", "line 2 of"),
+        ("hardware", "latency_s,secret\n1,2\n", "column 2 of"),
+        ("hardware", "latency_s,upload_bytes_per_sec\n1,fast\n", "column 2 of"),
         ("hardware", "latency_s\n-1\n", "line 2 of"),
         ("hardware", "latency_s\n" + '"' + "s" * 200_000 + '"', "line 2 of"),
         ("hardware", "latency_s\n" + "1\n" * 100_001, "more than 400,000 numbers"),
@@ -111,6 +113,22 @@ def test_files_that_are_no_text_or_never_end_are_refused(tmp_path: Path) -> None
     ]:
         with pytest.raises(UserError, match=says):
             load(tmp_path, "hardware", path)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "name,latency_s\n1,0.5\n2,1.250\n",
+        "latency_s;Gerät\n0,5;Pixel 4\n1,25;3310\n",
+        "phone;latency_s\niPhone;0.5\n6,7;1.250\n",
+        ",latency_s\n0,0.5\n1,1.25\n",
+    ],
+)
+def test_a_table_of_devices_may_have_a_column_of_names(tmp_path: Path, content: str) -> None:
+    (tmp_path / "table.csv").write_text(content, encoding="utf-8")
+    devices = load(tmp_path, "hardware", "table.csv").devices
+    assert devices is not None
+    assert devices.hardware == "0 0.5 inf inf;0 1.25 inf inf"
 
 
 def test_a_table_that_fits_no_message_is_refused_before_anybody_waits_for_it(

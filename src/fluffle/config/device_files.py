@@ -9,12 +9,13 @@ from __future__ import annotations
 import csv
 import io
 import stat
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice, zip_longest
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from fluffle.base.errors import nearest
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.device_tables import (
@@ -32,6 +33,8 @@ _MAX_BYTES = 32 * MIB
 _DELIMITERS = (",", ";", "\t")
 #: At most this many rows, such as a title, may stand above the header.
 _ABOVE = 20
+#: Columns that only tell people which device a row describes, even if the names are numbers.
+_OF_NAMES = ("name", "device", "model", "id")
 #: The tables of devices may have at most this many characters. A message's head has room for 64 KiB
 #: in all.
 _TRAVELS_BYTES = 24_000
@@ -63,46 +66,71 @@ def check_travels(experiment: Experiment) -> None:
 
 def _trace(key: str, path: Path) -> str:
     kind = f"not a CSV file with the columns {','.join(TRACE_COLUMNS)}"
-    rows = _rows(key, path, lambda names: names >= {*TRACE_COLUMNS}, kind, TRACE_COLUMNS)
-    return _text(key, path, rows, lambda row: tuple(row[c] for c in TRACE_COLUMNS), is_span)
+    table = _table(key, path, lambda names: names >= {*TRACE_COLUMNS}, kind)
+    rows = _numbers(key, path, table, TRACE_COLUMNS)
+    return _text(key, path, rows, lambda row: tuple(row[name] for name in TRACE_COLUMNS), is_span)
 
 
 def _hardware(key: str, path: Path) -> str:
-    kind = f"not a CSV file of devices with some of the columns {','.join(HARDWARE_COLUMNS)}"
-    known, columns = {*HARDWARE_COLUMNS}, HARDWARE_COLUMNS.items()
-    rows = _rows(key, path, lambda names: set() < names <= known, kind, HARDWARE_COLUMNS)
-    return _text(key, path, rows, lambda row: tuple(row.get(c, d) for c, d in columns), is_device)
+    known = ",".join(HARDWARE_COLUMNS)
+    kind = f"not a CSV file of devices with some of the columns {known}"
+    table = _table(key, path, lambda names: not names.isdisjoint(HARDWARE_COLUMNS), kind)
+    for place, name in enumerate(table.header):
+        if name and name not in HARDWARE_COLUMNS and not _has_names(name, table.column(place)):
+            raise UserError(
+                f"{key}: column {place + 1} of {path} is none of {known}. Correct its header. If "
+                "it has the devices' names, call it name."
+            )
+    rows = _numbers(key, path, table, HARDWARE_COLUMNS)
+    return _text(key, path, rows, lambda row: tuple((HARDWARE_COLUMNS | row).values()), is_device)
+
+
+def _has_names(header: str, cells: Iterable[str]) -> bool:
+    """Returns whether a column has names, and not numbers below a misspelt header."""
+    if header in _OF_NAMES:
+        return True
+    has_words = any(cell.strip()[:1].isalpha() and cell.strip() != "inf" for cell in cells)
+    return has_words and nearest(header, HARDWARE_COLUMNS) is None
 
 
 def _text(
     key: str,
     path: Path,
     rows: Iterable[tuple[int, dict[str, float]]],
-    made_of: Callable[[dict[str, float]], Row],
+    row_of: Callable[[dict[str, float]], Row],
     fits: Callable[[Row], bool],
 ) -> str:
     """Returns the table as text for messages. Raises: UserError, which names an invalid line."""
-    made: list[Row] = []
+    table: list[Row] = []
     for line, numbers in rows:
-        made.append(made_of(numbers))
-        if not fits(made[-1]):
+        table.append(row_of(numbers))
+        if not fits(table[-1]):
             raise UserError(
                 f"{key}: line {line} of {path} has an impossible value, such as a negative time"
             )
-        if len(made) * len(made[-1]) > MAX_NUMBERS:
+        if len(table) * len(table[-1]) > MAX_NUMBERS:
             raise UserError(f"{key}: {path} has more than {MAX_NUMBERS:,} numbers")
-    if not made:
+    if not table:
         raise UserError(f"{key}: {path} has no rows")
-    return text_of(made)
+    return text_of(table)
 
 
-def _rows(
-    key: str, path: Path, is_header: Callable[[set[str]], bool], kind: str, wanted: Iterable[str]
-) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yields the line number of each row, and its values in the wanted columns.
+class _Table(NamedTuple):
+    """The cells of a CSV file."""
 
-    Spreadsheets' files may have semicolons or tabs, decimal commas, a title, and empty rows or
-    columns.
+    #: The columns' names, in small letters.
+    header: list[str]
+    #: The cells of each row, by the row's line in the file.
+    rows: dict[int, list[str]]
+
+    def column(self, place: int) -> list[str]:
+        return [row[place] if place < len(row) else "" for row in self.rows.values()]
+
+
+def _table(key: str, path: Path, is_header: Callable[[set[str]], bool], kind: str) -> _Table:
+    """Returns the table in a file. Raises: UserError.
+
+    Spreadsheets' files may have semicolons or tabs, a title, and empty rows or columns.
     """
     text = _content(key, path)
     for delimiter in _DELIMITERS:
@@ -111,9 +139,7 @@ def _rows(
             header = [cell.strip().lower() for cell in cells]
             names = [name for name in header if name]
             if is_header({*names}) and len(names) == len({*names}):
-                places = {name: header.index(name) for name in wanted if name in header}
-                yield from _numbers(key, path, [*records], places, header)
-                return
+                return _Table(header, dict(records))
     raise UserError(f"{key}: {path} is {kind}")
 
 
@@ -129,36 +155,37 @@ def _records(key: str, path: Path, text: str, delimiter: str) -> Iterator[tuple[
 
 
 def _numbers(
-    key: str,
-    path: Path,
-    rows: Sequence[tuple[int, list[str]]],
-    places: Mapping[str, int],
-    header: Sequence[str],
+    key: str, path: Path, table: _Table, wanted: Iterable[str]
 ) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yields each row's line number in the file, and its numbers by column. Raises: UserError."""
-    cells = [cell for _, row in rows for cell in row]
-    has_commas = any("," in cell for cell in cells)
-    columns: dict[str, dict[str, float]] = {}
-    for name, place in places.items():
-        found = {row[place] if place < len(row) else "": line for line, row in reversed(rows)}
+    """Yields each row's line in the file, and its numbers by column. Raises: UserError."""
+    header = table.header
+    columns = {name: table.column(header.index(name)) for name in wanted if name in header}
+    all_cells = [cell for cells in columns.values() for cell in cells]
+    has_commas = any("," in cell for cell in all_cells)
+    numbers: dict[str, list[float]] = {}
+    for name, cells in columns.items():
         with suppress(ValueError):
             if not has_commas:  # the usual case, and much faster
-                columns[name] = {cell: float(cell) for cell in found}
+                numbers[name] = [*map(float, cells)]
                 continue
+        distinct = [*dict.fromkeys(cells)]
         try:
-            spelled, unit, _ = plain([*found], None, lambda: evidence(cells) or {"."})
+            read = plain(distinct, None, lambda: evidence(all_cells) or {"."})
         except Unclear as error:
-            line = found[error.cell]
+            line = [*table.rows][cells.index(error.cell)]
             raise UserError(
                 f"{key}: in line {line} of {path}, the column {name} has no number"
             ) from None
-        if unit not in ("", "s"):
+        if read.unit not in ("", "s"):
             raise UserError(f"{key}: the column {name} of {path} has a unit. Remove the unit.")
-        columns[name] = dict(zip(found, map(float, spelled), strict=True))
-    for line, row in rows:
-        if any(cell.strip() and not name for name, cell in zip_longest(header, row, fillvalue="")):
+        number_of = dict(zip(distinct, map(float, read.spelled), strict=True))
+        numbers[name] = [number_of[cell] for cell in cells]
+    for index, (line, row) in enumerate(table.rows.items()):
+        # pandas and R write the rows' names in a first column without a header.
+        named = zip_longest(header[1:], row[1:], fillvalue="")
+        if any(cell.strip() and not name for name, cell in named):
             raise UserError(f"{key}: line {line} of {path} has more cells than the header")
-        yield line, {name: columns[name][row[place]] for name, place in places.items()}
+        yield line, {name: column[index] for name, column in numbers.items()}
 
 
 def _content(key: str, path: Path) -> str:
