@@ -47,7 +47,6 @@ import fnmatch
 import math
 import re
 import sys
-import tomllib
 from collections.abc import Iterable, Iterator
 from datetime import datetime, time
 from itertools import takewhile
@@ -56,6 +55,7 @@ from typing import Annotated
 
 from pydantic import Field, PositiveInt, ValidationError, field_validator, model_validator
 
+from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.secure import PublicKey
 from fluffle.schemas.steps import Clip, Custom, Noise, Sparsify, UpdateStep
@@ -169,11 +169,7 @@ class SitePolicy(Table):
     def read(cls, path: Path) -> SitePolicy:
         """Read a policy file. Raises: UserError if it is not valid."""
         try:
-            return cls.model_validate(tomllib.loads(path.read_text(encoding="utf-8")))
-        except (OSError, UnicodeDecodeError) as error:
-            raise UserError(f"cannot read the site's policy {path}: {error}") from None
-        except tomllib.TOMLDecodeError as error:
-            raise UserError(f"{path} is not valid TOML: {error}") from None
+            return cls.model_validate(read_toml(path, f"there is no site policy {path}"))
         except ValidationError as error:
             first = error.errors()[0]
             where = ".".join(map(str, first["loc"])) or "the policy"

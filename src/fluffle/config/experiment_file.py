@@ -20,9 +20,10 @@ from pydantic_core import ErrorDetails
 
 from fluffle.base.durations import seconds_of
 from fluffle.base.errors import nearest, printable
+from fluffle.base.toml_file import read_toml
 from fluffle.base.toml_text import from_toml
 from fluffle.config.device_files import read_device_files
-from fluffle.config.spelling import explained, same_name, spell_names
+from fluffle.config.spelling import same_name, spell_names
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.aggregation import keys_of, strategies
 
@@ -143,19 +144,7 @@ def _check_optimizer(name: str) -> None:
 
 def read_document(path: Path) -> dict[str, Any]:
     """Returns the tables of an experiment file. Raises: UserError."""
-    try:
-        text = path.read_bytes().decode("utf-8-sig")
-    except FileNotFoundError:
-        raise UserError(f"there is no experiment file {path}") from None
-    except UnicodeDecodeError:
-        raise UserError(f"{path} is not in UTF-8, which TOML needs. Save it as UTF-8.") from None
-    except OSError as error:
-        raise UserError(f"Cannot read {path}: {error}") from None
-    text = text.replace("\r\n", "\n").replace("\r", "\n")
-    try:
-        document = from_toml(text, str(path))
-    except tomllib.TOMLDecodeError as error:
-        raise UserError(f"{path} is not valid TOML: {explained(error, text)}") from None
+    document = read_toml(path, f"there is no experiment file {path}")
     spell_names(document)
     return document
 

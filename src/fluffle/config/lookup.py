@@ -7,13 +7,13 @@ experiments.
 from __future__ import annotations
 
 import logging
-import tomllib
 from collections.abc import Iterable, Mapping
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 from fluffle.base.errors import nearest
+from fluffle.base.toml_file import read_toml
 from fluffle.config.experiment_file import changed, experiment_of, read_document
 from fluffle.plugins.user_code import is_custom, with_folder
 from fluffle.schemas import Experiment, UserError
@@ -25,7 +25,7 @@ def shipped() -> dict[str, Path]:
     """Returns the experiments with a built-in task, by name. They run on every machine."""
     found = {}
     for path in sorted(Path(str(files("fluffle"))).glob("experiments/*.toml")):
-        task = tomllib.loads(path.read_text(encoding="utf-8")).get("task", {})
+        task = read_toml(path).get("task", {})
         if not is_custom(task.get("name", "")):
             found[path.stem] = path
     return found

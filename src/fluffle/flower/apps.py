@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.base.errors import contained, describe, nearest
+from fluffle.base.toml_file import read_toml
 from fluffle.config.differences import flat
 from fluffle.config.experiment_file import counterpart
 from fluffle.plugins.user_code import explain
@@ -44,15 +45,11 @@ class FlowerApp:
 def read_app(folder: Path) -> FlowerApp:
     """Read a Flower app. Raises: UserError if the folder does not contain a Flower app."""
     path = folder / "pyproject.toml"
-    try:
-        document = tomllib.loads(path.read_text(encoding="utf-8"))
-    except OSError:
-        raise UserError(
-            f"{folder} is not a Flower app: it has no file pyproject.toml. Pass the same "
-            "folder as to flwr run."
-        ) from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise UserError(f"{path} is not valid TOML: {error}") from None
+    document = read_toml(
+        path,
+        f"{folder} is not a Flower app: it has no file pyproject.toml. Pass the same folder as to "
+        "flwr run.",
+    )
     flwr = table_at(document, "tool", "flwr")
     parts = table_at(flwr, "app", "components")
     for key in ("serverapp", "clientapp"):
@@ -144,10 +141,7 @@ def table_at(document: Any, *path: str) -> Mapping[str, Any]:
 
 def _pairs(text: str) -> Iterable[tuple[str, Any]]:
     if text.endswith(".toml"):
-        try:
-            return flat(tomllib.loads(Path(text).expanduser().read_text(encoding="utf-8")))
-        except (OSError, ValueError) as error:
-            raise UserError(f"--run-config {text}: {error}") from None
+        return flat(read_toml(Path(text).expanduser(), f"--run-config: there is no file {text}"))
     pairs = _PAIR.findall(text)
     for key, value in pairs:
         if "," in value and value[0] not in "'\"{":

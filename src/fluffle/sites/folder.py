@@ -21,13 +21,13 @@ import hashlib
 import json
 import os
 import re
-import tomllib
 from dataclasses import asdict, dataclass, fields, replace
 from importlib.resources import files
 from pathlib import Path
 
 from fluffle.base.key_file import private_key
 from fluffle.base.outputs import trying_to
+from fluffle.base.toml_file import SLASHES, read_toml
 from fluffle.schemas import UserError
 from fluffle.schemas.masking import require_cryptography
 
@@ -113,23 +113,21 @@ class SiteFolder:
     def read(cls, folder: Path) -> SiteFolder:
         """Returns the site in a folder. Raises: UserError."""
         path = folder / SITE
-        try:
-            found = tomllib.loads(path.read_text(encoding="utf-8"))
-        except OSError as error:
-            raise UserError(
-                f"Cannot read {path}: {error.strerror}. `fluffle site init` creates a site's "
-                "folder."
-            ) from None
-        except ValueError as error:
-            raise UserError(f"{path}: {error}") from None
+        keys = read_toml(
+            path, f"there is no file {path}. `fluffle site init` creates a site's folder."
+        )
         known = [field.name for field in fields(cls) if field.name != "folder"]
-        if unknown := [key for key in found if key not in known]:
+        if unknown := [key for key in keys if key not in known]:
             raise UserError(f"{path}: unknown key {unknown[0]}. Allowed: {', '.join(known)}")
-        if missing := [key for key in ("name", "broker") if not found.get(key)]:
+        if missing := [key for key in ("name", "broker") if not keys.get(key)]:
             raise UserError(f"{path} has no {missing[0]}. The invitation contains this value.")
-        if not all(isinstance(text, str) for text in found.values()):
+        if not all(isinstance(text, str) for text in keys.values()):
             raise UserError(f"{path}: put every value in quotes")
-        return cls(folder, **found)
+        for key in ("task", "data"):
+            # TOML reads the \t of "data\train" as a tab.
+            if any(character in keys.get(key, "") for character in "\b\t\n\f\r"):
+                raise UserError(f"{path}: {key} has a tab or another control character: {SLASHES}")
+        return cls(folder, **keys)
 
     def placed(self) -> SiteFolder:
         """Returns the site with full paths of its task file and its data. Raises: UserError."""
