@@ -56,6 +56,11 @@ def named(name: str, arrays: Sequence[Array]) -> Tensors:
     return {f"{name}/{i}": array for i, array in enumerate(arrays)}
 
 
+def copied(tensors: Tensors) -> Tensors:
+    """Returns copies of arrays from a user's code, which may change these arrays later."""
+    return {name: np.array(array) for name, array in tensors.items()}
+
+
 def spec(tensors: Mapping[str, Array]) -> Spec:
     """Returns each tensor's dtype and shape by name. An update must have the spec of its model."""
     return {key: (dtype_name(array), array.shape) for key, array in tensors.items()}

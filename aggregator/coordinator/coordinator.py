@@ -121,9 +121,11 @@ from fluffle.schemas import (
     Tensors,
     UnmaskRequest,
 )
+from fluffle.schemas.aggregation import CustomParameters
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.decisions import UPDATES
 from fluffle.schemas.messages import FromWorker
+from fluffle.schemas.tensors import copied
 
 #: After this number of deadlines without a new version, the coordinator asks all sites to train
 #: again, even if some sites have answered. The broker may have dead-lettered the missing updates,
@@ -549,7 +551,11 @@ class Coordinator:
                 yield self._publish()
 
     def _publish(self, final: bool = False) -> Publish:
-        return self._model(broadcast_of(self._strategy, self.buffer.state), final)
+        tensors = broadcast_of(self._strategy, self.buffer.state)
+        if isinstance(self.experiment.aggregation, CustomParameters):
+            # A user's strategy may change its arrays while clients of this process train on them.
+            tensors = copied(tensors)
+        return self._model(tensors, final)
 
     def _model(self, tensors: Tensors, final: bool = False) -> Publish:
         return Publish(

@@ -17,7 +17,7 @@ from pydantic import Field
 from fluffle.base.errors import UserError, contained
 from fluffle.plugins.registry import UPDATE_STEP, guarded
 from fluffle.schemas.table import KeywordArguments
-from fluffle.schemas.tensors import Spec, Tensors, spec
+from fluffle.schemas.tensors import Spec, Tensors, copied, spec
 from fluffle.schemas.transforms.base import Draws, OwnStep, Transform
 
 
@@ -36,7 +36,7 @@ class Custom(OwnStep):
 
 @dataclass(frozen=True)
 class CustomTransform:
-    """Calls a user's transform, and checks its results."""
+    """Calls a user's transform, and checks and copies its results."""
 
     name: str
     inner: Transform
@@ -56,7 +56,7 @@ class CustomTransform:
                 f"the step {self.name}: apply() returned tensors that do not match the result of "
                 "spec()"
             )
-        return made
+        return copied(made)
 
     def restore(self, tensors: Tensors, before: Spec) -> Tensors:
         """The aggregator calls this to reverse the change. Raises: ValueError for every error
@@ -73,7 +73,7 @@ class CustomTransform:
                 f"the step {self.name}: restore() must return tensors with the same names, types "
                 "and shapes as before apply()"
             )
-        return made
+        return copied(made)
 
     def _trying(self, verb: str, work: Callable[[], Any]) -> Any:
         return guarded(f"{verb} of the step {self.name}", self.inner, work)

@@ -23,6 +23,7 @@ from fluffle.worker.tasks.by_client import ByClient
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.structure import count_of
 from fluffle.worker.tasks.task import examples_of
+from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.message_size import check_fits
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ def check(experiment: Experiment, code: Path | None = None) -> None:
         return
     engine.check(task, experiment)
     if table.clients:
-        trying(task, lambda: task.client_indices("0"))
+        trying(task, lambda: first_usable_client(task))
     if experiment.evaluation.by_client:
         total = count_of(examples_of(task, "test").y)
         trying(task, lambda: ByClient(task, np.arange(total, dtype=np.int32)))
@@ -94,4 +95,4 @@ def _try_out_arrays(task: ArrayTask, experiment: Experiment) -> None:
         )
     check_metrics(dict(metrics), experiment)
     if type(task).dataset is not ArrayTask.dataset and experiment.task.clients:
-        trying(task, lambda: task.client_indices("0"))
+        trying(task, lambda: first_usable_client(task))

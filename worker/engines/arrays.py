@@ -14,6 +14,7 @@ from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tensors import DTYPES, NAME, dtype_name, misfit, model_groups, spec
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.shared_model import using_model_of
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.message_size import check_fits
 
@@ -48,12 +49,14 @@ class ArrayTrainer:
                 "[weights] works only with Keras models, because an ArrayTask itself decides what "
                 "it sends"
             )
-        self._spec = spec(travelling(trying(task, task.empty_weights), task.running_statistics))
+        with using_model_of(task):
+            self._spec = spec(travelling(trying(task, task.empty_weights), task.running_statistics))
         check_fits(self._spec)
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0."""
-        return travelling(trying(self._task, self._task.weights), self._task.running_statistics)
+        with using_model_of(self._task):
+            return travelling(trying(self._task, self._task.weights), self._task.running_statistics)
 
     def train(
         self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
@@ -61,6 +64,13 @@ class ArrayTrainer:
         """As ``LocalTrainer.train``, but ``stop`` has no effect on the task's own loop.
 
         Raises: UserError if the task returns something invalid.
+        """
+        with using_model_of(self._task):
+            return self._train(base, job)
+
+    def _train(self, base: Tensors, job: Job) -> TrainingResult:
+        """The result has copies of the task's arrays, because these may be views of a model that
+        the next training changes.
         """
         started = time.perf_counter()
         if job.epochs not in (None, self._plan.training.epochs):
@@ -83,7 +93,7 @@ class ArrayTrainer:
             int(examples),
             numbers(metrics, "train()"),
             time.perf_counter() - started,
-            state={_OWN + key: np.asarray(array) for key, array in (after or {}).items()},
+            state={_OWN + key: np.asarray(array).copy() for key, array in (after or {}).items()},
         )
 
     def evaluate(self, weights: Tensors, scope: Scope = ALL) -> tuple[dict[str, float], int]:
@@ -97,8 +107,9 @@ class ArrayTrainer:
             return _own_state(scope.state if scope.state_of is None else scope.state_of(client))
 
         wants = accepted(self._task.evaluate, version=scope.version, state_of=kept)
-        measured = trying(self._task, lambda: self._task.evaluate(own, **wants))
-        metrics = numbers(measured, "evaluate()")
+        with using_model_of(self._task):
+            measured = trying(self._task, lambda: self._task.evaluate(own, **wants))
+            metrics = numbers(measured, "evaluate()")
         decides = {name: value for name, value in metrics.items() if name.startswith(VALIDATION)}
         if decides and not scope.test:
             return decides, 0
@@ -125,7 +136,7 @@ class ArrayTrainer:
                     f"train() returned {key!r} as {array.dtype}{list(array.shape)}, but weights() "
                     f"returns {dtype}{list(shape)}"
                 )
-            found[name] = array.astype(DTYPES[dtype], copy=False)
+            found[name] = array.astype(DTYPES[dtype])
         if unknown := local.keys() - {name.partition("/")[2] for name in found}:
             raise UserError(f"train() returned {sorted(unknown)[0]!r}, but weights() does not")
         return found
@@ -138,10 +149,10 @@ def accepted(method: Callable[..., Any], **optional: Any) -> dict[str, Any]:
 
 
 def _own_state(state: Tensors | None) -> Tensors | None:
-    """Returns the task's part of a client's state, with the names that the task uses."""
+    """Returns a copy of the task's part of a client's state, with the names that the task uses."""
     if state is None:
         return None
-    return {k.removeprefix(_OWN): a for k, a in state.items() if k.startswith(_OWN)}
+    return {k.removeprefix(_OWN): a.copy() for k, a in state.items() if k.startswith(_OWN)}
 
 
 def travelling(weights: Mapping[str, Any], statistics: Collection[str] = ()) -> Tensors:

@@ -348,7 +348,8 @@ class Slot:
     ) -> ClientFailed:
         self._failures += 1
         failed = failed_update(assignment, self._worker.worker_id, base_version, error)
-        _log.warning(f"client {assignment.client}: {failed.reason}")
+        # A bad client fails in every version, so the log limits these lines.
+        _log.warning(f"client {assignment.client}: {failed.reason}", extra={"kind": "failed"})
         self._send(failed)
         return failed
 

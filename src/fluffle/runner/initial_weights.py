@@ -80,7 +80,7 @@ def fitted(weights: Tensors, experiment: Experiment, code: Path | None = None) -
                 f"--initial: these weights do not fit the model of {experiment.task.name}: {name} "
                 f"is {there} in the file, but {here} in the task"
             )
-        as_ours[name] = array.astype(DTYPES[dtype], copy=False)
+        as_ours[name] = array.astype(DTYPES[dtype])  # a copy: the array may be a view of a model
     return as_ours
 
 

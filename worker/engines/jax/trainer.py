@@ -36,6 +36,7 @@ from fluffle.worker.engines.jax.support import (
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.structure import mapped
+from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.algorithms.base import Algorithm, Given, Turn, TurnOf
 from fluffle.worker.training.building import floats
 from fluffle.worker.training.interface import Job, TrainingResult
@@ -211,7 +212,8 @@ class JaxTrainer(ModelTrainer):
 
         Raises: errors of the task or Keras; UserError for errors of the algorithm.
         """
-        job, mine = Job("0", 0, state={}), self.task.client_indices("0")
+        job = Job(first_usable_client(self.task), 0, state={})
+        mine = self.task.client_indices(job.client)
         base, shape = self.initial(), self._drawing.shape(len(mine), None)
         layouts, seeds = self._drawing.orders(self._streams([job]), [mine], shape, "order")
         turn = self._turn_of(base, job, len(mine))

@@ -38,7 +38,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.tensors import NAME, Array
+from fluffle.schemas.tensors import NAME, Array, copied
 from fluffle.worker.aliases import Gradient, Nested, Tensor, Variable
 
 if TYPE_CHECKING:
@@ -137,6 +137,11 @@ class After:
     send: Tensors = field(default_factory=dict)
     #: The tensors that the client keeps for its next turn.
     keep: Tensors = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        # The algorithm may use the same arrays for the next client.
+        object.__setattr__(self, "send", copied(self.send))
+        object.__setattr__(self, "keep", copied(self.keep))
 
 
 class Algorithm:

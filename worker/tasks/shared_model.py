@@ -1,0 +1,42 @@
+"""Lets the threads of a process take turns if an ``ArrayTask`` keeps one model for all clients.
+
+Such a task loads the weights into its model at each call. Without turns, an evaluation or another
+training could load other weights in the middle of a training, even with one slot.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from fluffle.worker.tasks.arrays import ArrayTask
+
+#: Models of PyTorch, Keras and scikit-learn have one of these methods.
+_METHODS_OF_MODELS = ("load_state_dict", "set_weights", "set_params")
+_ONE_AT_A_TIME = threading.RLock()
+
+
+def using_model_of(task: ArrayTask) -> AbstractContextManager[Any]:
+    """Returns a context in which no other thread uses the task's model, if the task keeps one."""
+    keeps_model = any(_is_model(value) for value in _kept_by(task))
+    return _ONE_AT_A_TIME if keeps_model else nullcontext()
+
+
+def _kept_by(task: ArrayTask) -> Iterator[object]:
+    """Yields the attributes of the task and its classes, and the global variables that the task's
+    methods use.
+    """
+    yield from list(vars(task).values())
+    for kind in type(task).__mro__:
+        if kind is ArrayTask:
+            return
+        for member in list(vars(kind).values()):
+            yield member
+            if hasattr(type(member), "__globals__"):
+                yield from (member.__globals__.get(name) for name in member.__code__.co_names)
+
+
+def _is_model(value: object) -> bool:
+    return any(hasattr(type(value), method) for method in _METHODS_OF_MODELS)
