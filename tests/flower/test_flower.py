@@ -65,6 +65,18 @@ def test_arrays_that_clients_do_not_return_stay_as_they_are(tmp_path: Path) -> N
     assert found["arrays"] == [pytest.approx([2 * (1 - 0.5**4)]), [[1, 1, 1]] * 2]
 
 
+def test_rounds_go_on_without_a_client_that_always_fails(tmp_path: Path) -> None:
+    # Given an app whose last client cannot read its data
+    folder = write(tmp_path / "one_fails")
+    client = folder / "one_fails" / "client_app.py"
+    check = 'assert context.node_config["num-partitions"] == 4'
+    client.write_text(client.read_text().replace(check, 'assert own != 3, "no data"'))
+    # When it runs, then the others move towards their weighted mean, (0·1 + 1·2 + 2·3) / 6
+    found, summary = flower(folder)
+    assert found["arrays"][0] == pytest.approx([8 / 6 * (1 - 0.5**4)])
+    assert [(one["client"], one["times"]) for one in summary["failed_clients"]] == [("3", 4)]
+
+
 def test_an_app_combines_the_metrics_of_its_clients_itself(tmp_path: Path) -> None:
     # Given a strategy with a function for the clients' training metrics
     own = """
@@ -183,11 +195,7 @@ def test_a_strategy_becomes_ours_with_its_parameters(tmp_path, strategy, ours) -
 @pytest.mark.parametrize(
     ("more", "words", "said"),
     [
-        (
-            "Noisy(FedAvg(), 1.0, 1.0, 2)",
-            (),
-            "no counterpart of Different.*ing. Choose one .*aggregation.strategy=fedavg",
-        ),
+        ("QFedAvg(0.1)", (), "no counterpart of QFedAvg. Choose one .*aggregation.strategy=fedavg"),
         ("Own()", (), r"Own has its own aggregate_train\(\), which Fluffle does not call"),
         ("Slower()", ("--set", "task.clients=1"), "Slower waits for 2 clients, but the run has 1"),
         ("Slower()", ("--set", "num_supernodes=9"), "did you mean task.clients"),
@@ -200,7 +208,7 @@ def test_a_strategy_becomes_ours_with_its_parameters(tmp_path, strategy, ours) -
     ],
 )
 def test_what_fluffle_cannot_do_is_named(tmp_path, more, words, said, request) -> None:
-    own = ", DifferentialPrivacyServerSideFixedClipping as Noisy\n"
+    own = ", QFedAvg\n"
     own += "\nclass Own(FedAvg):\n    def aggregate_train(self, server_round, replies): ..."
     folder = write(tmp_path / f"refused_{abs(hash(request.node.name))}", more, own)
     with pytest.raises(UserError, match=said):

@@ -110,10 +110,14 @@ class Lines(logging.Handler):
             self.handleError(record)
 
     def close(self) -> None:
+        """Write what ``tell_suppressed`` writes, and close the handler."""
+        self.tell_suppressed()
+        super().close()
+
+    def tell_suppressed(self) -> None:
         """If records were suppressed since the last line about them, write how many."""
         with self.lock:  # type: ignore[union-attr]
             self._tell_held_back(float("inf"))
-        super().close()
 
     def _tell_held_back(self, now: float) -> None:
         if text := self._limit.held_back(now):
@@ -216,6 +220,7 @@ def written_by(write: Callable[[str], None]) -> Iterator[Format]:
         yield found[0].form if found else "text"
     finally:
         for handler, old in zip(found, before, strict=True):
+            handler.tell_suppressed()  # later, this line could follow a command's result on stdout
             handler.write = old
 
 

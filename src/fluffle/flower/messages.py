@@ -8,6 +8,7 @@ format is used.
 from __future__ import annotations
 
 import random
+import secrets
 import sys
 import threading
 from collections.abc import Iterator, Mapping
@@ -50,15 +51,18 @@ class Format:
 
 
 @contextmanager
-def alone(seed: int) -> Iterator[None]:
-    """Inside this context, only this thread runs the app, with random numbers from ``seed``."""
+def alone(seed: int | None) -> Iterator[None]:
+    """Inside this context, only this thread runs the app, with random numbers from ``seed``. With
+    None, the seeds come from the operating system.
+    """
     with _ALONE:
+        # Keras comes first, because it also seeds Python and NumPy, with only 32 bits.
+        if "tensorflow" in sys.modules and (keras := sys.modules.get("keras")):
+            keras.utils.set_random_seed(secrets.randbits(32) if seed is None else seed)
         random.seed(seed)
         np.random.seed(seed)
         if torch := sys.modules.get("torch"):
-            torch.manual_seed(seed)
-        if "tensorflow" in sys.modules and (keras := sys.modules.get("keras")):
-            keras.utils.set_random_seed(seed)
+            torch.manual_seed(secrets.randbits(64) if seed is None else seed)
         yield
 
 

@@ -35,6 +35,7 @@ try:
     from flwr.proto.recorddict_pb2 import RecordDict as ProtoRecordDict
     from flwr.server.client_manager import SimpleClientManager as SimpleClientManager
     from flwr.server.strategy import FedAvg as FedAvg  # of the older interface
+    from flwr.server.workflow import DefaultWorkflow as DefaultWorkflow
     from flwr.serverapp.strategy import Result as Result
     from flwr.serverapp.strategy import Strategy as Strategy
 except ModuleNotFoundError as error:

@@ -15,11 +15,12 @@ from fluffle.aggregator.ledger.view import opened, updates
 from fluffle.config.experiment_file import changed, experiment_of
 from fluffle.flower.apps import load, read_app, run_config, table_at
 from fluffle.flower.messages import nested, record_of
+from fluffle.flower.privacy import check_client, check_strategy
 from fluffle.flower.releases import MetricRecord, RecordDict, Result
 from fluffle.flower.serving import serve
 from fluffle.flower.started import Started, changes
 from fluffle.flower.strategies import tables
-from fluffle.flower.task import NAME, AppClients, Sent, by_place, statistics_of
+from fluffle.flower.task import NAME, AppClients, Sent, by_place, repeatable_noise, statistics_of
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.tensors import dtype_name
@@ -58,7 +59,10 @@ def run_app(
                 "The ServerApp starts a second run, but --out names the folder of only one run. "
                 "Remove --out, and each run gets its own folder."
             )
-        first = started.initial(AppClients(load(app.folder, app.clientapp), clients, chosen).ask)
+        client_app = load(app.folder, app.clientapp)
+        check_strategy(started.whole_strategy, asked)
+        check_client(client_app)
+        first = started.initial(AppClients(client_app, clients, chosen).ask)
         document = {
             "experiment": {"name": app.name, "versions": started.rounds},
             "task": {"name": NAME, "clients": clients},
@@ -78,7 +82,8 @@ def run_app(
         document["task"]["parameters"] = sent.to_parameters()
         experiment = experiment_of(document, Path(), "settings")
         initial = travelling(first, statistics_of(sent.arrays))
-        runs.append(fl.run(experiment, out=out, code=app.folder, initial=initial, **how))
+        with repeatable_noise(how.get("clock") == "virtual"):
+            runs.append(fl.run(experiment, out=out, code=app.folder, initial=initial, **how))
         return result_of(runs[-1], started, [*first])
 
     engine = table_at(asked, "training").get("engine")

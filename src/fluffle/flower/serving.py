@@ -11,7 +11,8 @@ from unittest.mock import patch
 
 from fluffle.flower.apps import load, naming
 from fluffle.flower.messages import alone
-from fluffle.flower.releases import Context, FedAvg, RecordDict, Strategy
+from fluffle.flower.privacy import SECURE_AGGREGATION, is_secure_workflow
+from fluffle.flower.releases import Context, DefaultWorkflow, FedAvg, RecordDict, Strategy
 from fluffle.flower.started import Components, Nodes, Records, Started
 from fluffle.schemas import UserError
 
@@ -101,9 +102,19 @@ def _intercepted(app: Any, grid: Nodes, begin: Callable[[Started], Any]) -> Iter
     def start_grid(*, server: Any, config: Any, strategy: Any, **_: Any) -> None:
         begin(Components(server, strategy or FedAvg(), grid, config))
 
+    def run_workflow(workflow: Any, *_: Any, **__: Any) -> None:
+        # A workflow starts a thread, which would keep the process alive after a later refusal.
+        if is_secure_workflow(workflow.fit_workflow):
+            raise UserError(SECURE_AGGREGATION)
+        raise UserError(
+            "The ServerApp runs a workflow, which Fluffle does not support. The ServerApp must "
+            "call strategy.start(…), or have a server_fn."
+        )
+
     flower = sys.modules[type(app).__module__]
     with ExitStack() as stack:
         stack.enter_context(patch.object(flower, "start_grid", start_grid))
+        stack.enter_context(patch.object(DefaultWorkflow, "__call__", run_workflow))
         for kind in (Strategy, *_below(Strategy)):
             if "start" in vars(kind):
                 stack.enter_context(patch.object(kind, "start", start))

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from fluffle.flower.messages import Arrays, Format, flat, node_of, record_of
+from fluffle.flower.privacy import without_wrapper, wrapped_strategies
 from fluffle.flower.releases import (
     ConfigRecord,
     EvaluateIns,
@@ -32,6 +33,8 @@ Metrics = dict[str, float]
 class Started(ABC):
     """The strategy that a ServerApp has started."""
 
+    #: The strategy as the app has made it, and without Flower's wrapper for privacy.
+    whole_strategy: Any
     strategy: Any
     rounds: int
     #: How long a round may take, in seconds. Default: as in Flower's newer interface.
@@ -77,12 +80,20 @@ class Started(ABC):
     def cohort(self, clients: int) -> int:
         """Returns how many clients train in a round."""
         share, least, _ = self.sizes
-        wanted = int(clients * getattr(self.strategy, share, 1.0))
-        return max(wanted, getattr(self.strategy, least, 1))
+        return max(int(clients * self._size(share, 1.0)), int(self._size(least, 1)))
 
     def least(self) -> int:
         """Returns the number of clients for which the strategy waits before a round."""
-        return max(self.cohort(1), getattr(self.strategy, self.sizes[2], 1))
+        return max(self.cohort(1), int(self._size(self.sizes[2], 1)))
+
+    def _enough_to_configure(self, clients: int) -> int:
+        """Returns how many clients the strategy must see to configure a round without waiting."""
+        return self.least() if self._size(self.sizes[2], 0) else clients
+
+    def _size(self, name: str, default: float) -> float:
+        """Returns one of ``sizes``, from the strategy or from a strategy that it wraps."""
+        strategies = wrapped_strategies(self.strategy)
+        return next((getattr(one, name) for one in strategies if hasattr(one, name)), default)
 
 
 class Nodes:
@@ -122,7 +133,9 @@ class Records(Started):
         evaluate_fn: Callable[[int, Any], Any] | None = None,
     ) -> None:
         """The arguments of ``strategy.start``, with their defaults."""
-        self.strategy, self.rounds = strategy, num_rounds
+        self.whole_strategy = strategy
+        self.strategy = strategy = without_wrapper(strategy)
+        self.rounds = num_rounds
         self.timeout_s = timeout or self.timeout_s
         self.replaced = [(strategy, ["aggregate_train", "start"])]
         self._grid, self._initial = grid, initial_arrays
@@ -137,7 +150,7 @@ class Records(Started):
         return {name: array.numpy() for name, array in self._initial.items()}
 
     def _configs(self, number: int) -> tuple[str, list[dict[str, Any]]]:
-        few = Nodes(self.least())  # each message takes time
+        few = Nodes(self._enough_to_configure(self._grid.count))  # each message takes time
         sent = self.strategy.configure_train(number, self._initial, self._train, few)
         contents = [message.content for message in sent]
         expected = {self.format.arrays, self.format.config}
@@ -166,12 +179,14 @@ class Components(Started):
     sizes = ("fraction_fit", "min_fit_clients", "min_available_clients")
 
     def __init__(self, server: Any, strategy: Any, grid: Nodes, config: Any) -> None:
-        self.strategy = strategy if server is None else server.strategy
+        self.whole_strategy = strategy if server is None else server.strategy
+        self.strategy = without_wrapper(self.whole_strategy)
         self.replaced = [(self.strategy, ["aggregate_fit"]), (server, ["fit", "fit_round"])]
         self.rounds = getattr(config, "num_rounds", 1)
         self.timeout_s = getattr(config, "round_timeout", None) or self.timeout_s
         self._clients, self._few = SimpleClientManager(), SimpleClientManager()
-        for manager, count in ((self._clients, grid.count), (self._few, self.least())):
+        few = self._enough_to_configure(grid.count)
+        for manager, count in ((self._clients, grid.count), (self._few, few)):
             for client in range(count):
                 manager.register(_Proxy(str(client)))
         self._initial: Any = None

@@ -6,7 +6,8 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from fluffle.base.errors import contained, describe
 from fluffle.flower.apps import load, naming
 from fluffle.flower.messages import Arrays, Format, alone, node_of, to_train, trained
+from fluffle.flower.privacy import has_noisy_library, has_noisy_mod
 from fluffle.flower.releases import Context, Error, Message, RecordDict, packed, unpacked
 from fluffle.flower.serving import started_here
 from fluffle.flower.started import Started
@@ -36,6 +38,21 @@ OF_CLIENTS = "clients_"
 _STATE = "records"
 #: The prefix of the parameters that contain the app's ``run_config``.
 _CONFIG = "run_config."
+#: Whether the run's seed may decide the noise that clients add for their privacy.
+_noise_repeats = False
+
+
+@contextmanager
+def repeatable_noise(repeats: bool) -> Iterator[None]:
+    """Inside this context, the run's seed decides the clients' noise if ``repeats`` is true.
+    Everybody who knows the seed can remove such noise, so this is only for simulations.
+    """
+    global _noise_repeats
+    _noise_repeats = repeats
+    try:
+        yield
+    finally:
+        _noise_repeats = False
 
 
 @dataclass(frozen=True)
@@ -146,7 +163,10 @@ class FlowerTask(ArrayTask):
     ) -> tuple[Arrays, int, Mapping[str, float], Arrays | None]:
         """See ``ArrayTask``. Flower counts this training as round ``version + 1``."""
         message = to_train(self._format, weights, self._config(version + 1), client)
-        with alone(int(rng.integers(2**32))), naming("ClientApp", self._folder):
+        adds_noise = has_noisy_mod(self._clients.app) or has_noisy_library()
+        is_secret = adds_noise and not _noise_repeats
+        seed = None if is_secret else int(rng.integers(2**32))
+        with alone(seed), naming("ClientApp", self._folder):
             context = self._clients.context(client, records(state))
             reply = self._clients.app(message, context)
         arrays, examples, metrics = trained(self._format, reply, self._names)

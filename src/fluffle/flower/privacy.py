@@ -1,0 +1,117 @@
+"""Finds the privacy mechanisms of a Flower app, so that no run trains without them.
+
+Fluffle aggregates with its own code. So mechanisms in the app's server would be lost, while mods of
+the ClientApp run as they are.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from fluffle.schemas import UserError
+
+_STRATEGIES = ("DifferentialPrivacy", "DPFedAvg")
+#: Flower's wrappers that need nothing from clients, so that ``[privacy]`` can take their place.
+_ON_THE_SERVER = "DifferentialPrivacyServerSide"
+#: Libraries that add noise during a client's training.
+_NOISY_LIBRARIES = ("opacus", "tensorflow_privacy")
+
+SECURE_AGGREGATION = (
+    "The app protects its clients' privacy with Flower's secure aggregation, which Fluffle does "
+    "not run. To use Fluffle's secure aggregation, remove the workflow and its mod from the app, "
+    "and set [secure_aggregation]; see docs/secure-aggregation.md."
+)
+
+
+def wrapped_strategies(strategy: Any) -> list[Any]:
+    """Returns the strategy, and all strategies that it contains, the outermost first."""
+    strategies = [strategy]
+    for outer in strategies:
+        for value in getattr(outer, "__dict__", {}).values():
+            aggregates = any(hasattr(type(value), m) for m in ("aggregate_train", "aggregate_fit"))
+            if aggregates and not any(value is known for known in strategies):
+                strategies.append(value)
+    return strategies
+
+
+def without_wrapper(strategy: Any) -> Any:
+    """Returns the strategy inside Flower's differential privacy on the server. Returns any other
+    strategy as it is.
+    """
+    return strategy.strategy if _is_flowers(type(strategy), _ON_THE_SERVER) else strategy
+
+
+def check_strategy(strategy: Any, asked: Mapping[str, Any]) -> None:
+    """Raises: UserError if the app's strategy has differential privacy, and the run would not.
+
+    asked: the user's own tables.
+    """
+    inner = without_wrapper(strategy)
+    for part in wrapped_strategies(inner):
+        if any(_is_flowers(kind, *_STRATEGIES) for kind in type(part).__mro__):
+            raise UserError(
+                f"Fluffle does not run the differential privacy of {type(part).__name__}, and does "
+                "not train without it. Remove this wrapper and its clipping mod from the app, and "
+                "set [privacy]; see docs/privacy.md."
+            )
+    if inner is not strategy and not asked.get("privacy"):
+        keys = {
+            "privacy.clip_norm": strategy.clipping_norm,
+            "privacy.clip_quantile": getattr(strategy, "target_clipped_quantile", None),
+            "privacy.noise_multiplier": strategy.noise_multiplier,
+            "aggregation.weighting": "uniform",
+        }
+        settings = [f"--set {key}={value}" for key, value in keys.items() if value is not None]
+        raise UserError(
+            f"Fluffle does not run the differential privacy of {type(strategy).__name__}, and does "
+            "not train without it. To let Fluffle clip the updates and add noise, add "
+            + " ".join(settings)
+        )
+
+
+def check_client(client_app: Any) -> None:
+    """Raises: UserError if the ClientApp takes part in Flower's secure aggregation."""
+    for part in _parts_of(client_app):
+        if _is_flowers(part, "secagg"):
+            raise UserError(SECURE_AGGREGATION)
+
+
+def has_noisy_mod(client_app: Any) -> bool:
+    """Returns whether the ClientApp has Flower's mod for local differential privacy."""
+    kinds = (kind for part in _parts_of(client_app) for kind in type(part).__mro__)
+    return any(_is_flowers(kind, "LocalDpMod") for kind in kinds)
+
+
+def has_noisy_library() -> bool:
+    """Returns whether this process has imported a library for differentially private training."""
+    return any(name in sys.modules for name in _NOISY_LIBRARIES)
+
+
+def is_secure_workflow(workflow: Any) -> bool:
+    """Returns whether this workflow of Flower's older API is a secure aggregation."""
+    return any(_is_flowers(kind, "SecAgg") for kind in type(workflow).__mro__)
+
+
+def _is_flowers(definition: Any, *prefixes: str) -> bool:
+    """Returns whether Flower defines this class or function, with one of these names' prefixes."""
+    of_flower = str(getattr(definition, "__module__", "")).startswith("flwr.")
+    return of_flower and getattr(definition, "__name__", "").startswith(prefixes)
+
+
+def _parts_of(client_app: Any) -> Iterator[Any]:
+    """Yields the ClientApp's functions and mods. Flower keeps the mods only in closures."""
+    waiting = [getattr(client_app, "_call", None)]
+    waiting += getattr(client_app, "_registered_funcs", {}).values()
+    seen: set[int] = set()
+    while waiting:
+        part = waiting.pop()
+        if not callable(part) or id(part) in seen:
+            continue
+        seen.add(id(part))
+        yield part
+        for cell in getattr(part, "__closure__", None) or ():
+            with suppress(ValueError):  # the variable has no value yet
+                waiting.append(cell.cell_contents)
