@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import threading
-from types import SimpleNamespace
-from typing import Any
+from contextlib import closing
 
+from pika.frame import Method
 from pika.spec import Basic
 
+from fluffle.broker.rabbitmq.connection import Link
+from fluffle.broker.rabbitmq.credentials import Refusals
+from fluffle.broker.rabbitmq.port import Settings
 from fluffle.broker.rabbitmq.publisher import Publisher
+from fluffle.broker.topology import Topology
 
 
-def test_the_confirm_of_an_event_says_nothing_of_what_waits_for_its_queue() -> None:
+def test_the_confirm_of_an_event_says_nothing_of_what_waits_for_its_queue(said: list[str]) -> None:
     # Given a sender that has said that its updates find no queue, and asks ever more rarely
-    said: list[str] = []
-    link: Any = SimpleNamespace(changed=threading.Condition(), warn=said.append, inform=said.append)
-    publisher = Publisher(link, lambda channel: None, None, lambda: None)
-    publisher.miss("no queue receives messages")
-    before = [publisher._refusals.next() for _ in range(10)][-1]
-    # When the broker has taken an event, which nobody waits for
-    publisher._answered(SimpleNamespace(method=Basic.Ack(delivery_tag=1)))
+    hosts = Settings("amqp://user:secret@127.0.0.1/", Topology(), None, 1.0, 20).credentials("site")
+    link = Link(hosts, "site", lambda error: None, threading.Condition(), Refusals())
+    with closing(link._loop):  # the link is never opened
+        publisher = Publisher(link, lambda channel: None, None, lambda: None)
+        publisher.miss("no queue receives messages")
+        pauses = [publisher._refusals.next() for _ in range(10)]
+        # When the broker has taken an event, which nobody waits for
+        publisher._answered(Method(1, Basic.Ack(delivery_tag=1)))
     # Then neither is over
-    assert said == ["no queue receives messages"]
-    assert publisher._refusals.next() >= before / 2
+    assert said == ["site: no queue receives messages"]
+    assert publisher._refusals.next() >= pauses[-1] / 2

@@ -10,7 +10,8 @@ import time
 
 import pytest
 
-from fluffle.broker.tracing import NOTHING, OFF, traced, wanted
+from fluffle.broker.trace_settings import traced, wanted
+from fluffle.broker.tracing import NOTHING, OFF
 from fluffle.schemas import UserError
 from tests.collector import collecting
 
@@ -35,7 +36,7 @@ def test_off_it_imports_nothing_and_adds_no_header() -> None:
     code = (
         "import sys\n"
         "import fluffle.aggregator.service, fluffle.worker.services.worker\n"
-        "from fluffle.broker.tracing import traced\n"
+        "from fluffle.broker.trace_settings import traced\n"
         "with traced('worker', 'w', {}): pass\n"
         "print([name for name in sys.modules if name.startswith('opentelemetry')])"
     )

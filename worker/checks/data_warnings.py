@@ -13,6 +13,7 @@ from fluffle.base.sizes import MB
 from fluffle.worker.aliases import Nested
 from fluffle.worker.checks.labels import is_of_numbers, kind_of, last_layer
 from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.keras_internals import function_of, layers_of
 from fluffle.worker.tasks.clone import batch_of
 from fluffle.worker.tasks.losses import loss_of
 from fluffle.worker.tasks.structure import are_measured, is_structured, labels_of
@@ -154,7 +155,7 @@ def _look_at_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
         "binary_accuracy": "takes one output" * (not is_one and kind_of(loss)[:3] == "cat"),
     }
     for metric in [one for group in model.metrics for one in getattr(group, "metrics", [group])]:
-        name = kind_of(getattr(metric, "_fn", None))
+        name = kind_of(function_of(metric))
         if why := wrong.get(name, ""):
             log.warning(f"the metric {metric.name} {why}. Write 'accuracy' instead")
         elif name == "binary_accuracy" and is_of_logits and metric.get_config().get("threshold"):
@@ -253,7 +254,8 @@ def _look_at_layers(task: Task, model: keras.Model, x: NDArray[Any]) -> None:
     given = task.preprocess(keras.ops.convert_to_tensor(x))
     if not hasattr(given, "shape"):  # preprocess() has made several inputs
         return
-    taken, layers = keras.ops.convert_to_numpy(given), model._flatten_layers()
+    taken = keras.ops.convert_to_numpy(given)
+    layers = layers_of(model)
     alone = keras.ops.convert_to_numpy(task.preprocess(keras.ops.convert_to_tensor(x[:1])))
     if not np.allclose(alone, taken[:1], rtol=0.01, atol=1e-3, equal_nan=True):
         log.warning(

@@ -11,6 +11,7 @@ from fluffle.schemas import Experiment
 from fluffle.schemas.tensors import DTYPES
 from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Variable
+from fluffle.worker.keras_internals import trainable_when_built
 from fluffle.worker.tasks.losses import loss_of
 
 if TYPE_CHECKING:
@@ -137,12 +138,11 @@ def _short(value: object) -> str:
 
 def _say_what_travels_for_nothing(model: keras.Model) -> None:
     """Warn about weights of layers with ``trainable = False``, as in transfer learning."""
-    from fluffle.worker.training.variables import layers_of
     from fluffle.worker.training.weight_groups import paths_of
 
-    # This private list of Keras has the weights that could be trained, but no statistics.
-    still = {id(v) for one in layers_of(model) for v in one._trainable_variables if not v.trainable}
-    wasted = sum(math.prod(v.shape) * _bytes(v) for v in model.weights if id(v) in still)
+    trainable = [v for layer in layers_of(model) for v in trainable_when_built(layer)]
+    frozen = {id(v) for v in trainable if not v.trainable}
+    wasted = sum(math.prod(v.shape) * _bytes(v) for v in model.weights if id(v) in frozen)
     if wasted < _WORTH_SAYING:
         return
     paths = paths_of(model)

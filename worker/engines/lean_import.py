@@ -6,18 +6,13 @@ for notebooks, and SciPy for sound. These packages take a third of the import ti
 each process. So while TensorFlow and Keras are imported, stand-ins replace packages that are not
 imported yet. The real package is imported when code first uses its stand-in. Trainings on JAX do
 not import TensorFlow.
-
-TensorFlow itself also has parts that training does not use, such as the interface of TensorFlow 1
-and a copy of an old Keras. Stand-ins replace these parts, too.
 """
 
 from __future__ import annotations
 
-import functools
 import gc
 import importlib
 import sys
-import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.abc import MetaPathFinder
@@ -25,10 +20,13 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-#: A module in TensorFlow's own copy of an old Keras. ``tf.nn`` imports this whole copy, only to
-#: offer these three classes, whose names there begin with "RNNCell".
-_OLD_CELLS = "tensorflow.python.keras.layers.rnn_cell_wrapper_v2"
-_WRAPPERS = ("DeviceWrapper", "DropoutWrapper", "ResidualWrapper")
+from fluffle.worker import keras_internals
+from fluffle.worker.engines.tensorflow import internals as tensorflow_internals
+
+_OPTIONAL_IMPORTS = keras_internals.OPTIONAL_IMPORTS | tensorflow_internals.OPTIONAL_IMPORTS
+
+#: Entries for ``sys.modules``. None makes an import fail, as if the package were missing.
+_StandIns = dict[str, ModuleType | None]
 
 
 class _Later(ModuleType):
@@ -42,15 +40,6 @@ class _Later(ModuleType):
         return getattr(importlib.import_module(self.__name__), name)
 
 
-class _LaterWithOldKeras(_Later):
-    """Like ``_Later``, but first imports TensorFlow's own copy of an old Keras."""
-
-    def __getattr__(self, name: str) -> Any:
-        if not name.startswith("__"):
-            importlib.import_module(_OLD_CELLS)
-        return super().__getattr__(name)
-
-
 class _Kind(type):
     """A stand-in for a class. Until the class's module is imported, ``isinstance`` returns False
     for this stand-in.
@@ -60,73 +49,31 @@ class _Kind(type):
         return isinstance(instance, getattr(sys.modules.get(cls.__module__), cls.__name__, ()))
 
 
-def _package(name: str, *inner: str) -> dict[str, ModuleType | None]:
+def _package(name: str, *inner: str) -> _StandIns:
     """Returns a package and its modules, each after the package that contains it."""
-    made: dict[str, ModuleType | None] = {name: _Later(name)}
+    modules: _StandIns = {name: _Later(name)}
     for path in inner:
         home, _, last = f"{name}.{path}".rpartition(".")
-        made[f"{home}.{last}"] = _Later(f"{home}.{last}")
-        setattr(made[home], last, made[f"{home}.{last}"])
-    return made
+        modules[f"{home}.{last}"] = _Later(f"{home}.{last}")
+        setattr(modules[home], last, modules[f"{home}.{last}"])
+    return modules
 
 
-def _matplotlib() -> dict[str, ModuleType | None]:
-    return _package("matplotlib", "patches", "pyplot")
-
-
-def _pandas() -> dict[str, ModuleType | None]:
+def _pandas() -> _StandIns:
     package = _Later("pandas")
     for name in ("DataFrame", "Series"):
         setattr(package, name, _Kind(name, (), {"__module__": "pandas"}))
     return {"pandas": package}
 
 
-def _old_cells() -> dict[str, ModuleType | None]:
-    module = _Later(_OLD_CELLS)
-    vars(module).update(dict.fromkeys(_WRAPPERS))
-    return {_OLD_CELLS: module}
-
-
-#: For each module, stand-ins for the packages that it imports. None means that the module works
-#: without the package.
-_LOOKS_FOR: Mapping[str, Any] = {
-    "keras.src.callbacks.orbax_checkpoint": lambda: {"jax": None},
-    "keras.src.saving.file_editor": lambda: {"IPython": _Later("IPython")},
-    "keras.src.trainers.data_adapters.array_slicing": _pandas,
-    "keras.src.utils.audio_dataset_utils": lambda: _package("scipy", "signal", "io", "io.wavfile"),
-    "keras.src.visualization.plot_bounding_box_gallery": _matplotlib,
-    "keras.src.visualization.plot_image_gallery": _matplotlib,
-    "tensorflow._api.v2.nn": _old_cells,
-    "tensorflow.lite.python.util": lambda: {"jax": None},
+#: For each optional package, a function that makes its stand-ins.
+_STAND_INS: Mapping[str, Callable[[], _StandIns]] = {
+    "IPython": lambda: _package("IPython"),
+    "jax": lambda: {"jax": None},
+    "matplotlib": lambda: _package("matplotlib", "patches", "pyplot"),
+    "pandas": _pandas,
+    "scipy": lambda: _package("scipy", "signal", "io", "io.wavfile"),
 }
-
-
-#: Parts of TensorFlow's public interface that training does not use: ``tf.compat`` and so on.
-#: ``tf.lite`` and ``tf.distribute.experimental`` cannot have stand-ins. They import TensorFlow's
-#: folders ``lite`` and ``distribute``, which would then replace the public modules of these names.
-_UNUSED = (
-    "__internal__.distribute.combinations",
-    "__internal__.distribute.multi_process_runner",
-    "__internal__.feature_column",
-    "__internal__.mixed_precision",
-    "__internal__.saved_model",
-    "__internal__.test",
-    "__internal__.train",
-    "compat",
-    "debugging",
-    "distribute.cluster_resolver",
-    "distribute.coordinator",
-    "experimental.dtensor",
-    "experimental.numpy",
-    "experimental.tensorrt",
-    "feature_column",
-    "quantization",
-    "test",
-    "tpu",
-    "train",
-)
-#: ``tf.saved_model`` needs the old Keras to load the optimizers in old models.
-_SAVED_MODEL = "tensorflow._api.v2.saved_model"
 
 
 def _without_tensorflow(module: ModuleType) -> None:
@@ -139,42 +86,25 @@ def _without_tensorflow(module: ModuleType) -> None:
     lazy.__class__ = type("TensorFlow", (type(lazy),), {"available": is_imported})
 
 
-def _with_later_cells(module: ModuleType) -> None:
-    """Make ``tf.nn`` import the old Keras only when code uses one of its classes."""
-    names = {f"RNNCell{name}": name for name in _WRAPPERS}
-
-    def imported(name: str) -> Any:
-        if name not in names:
-            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(_OLD_CELLS), names[name])
-
-    for name in names:
-        vars(module).pop(name, None)
-    vars(module)["__getattr__"] = imported
-
-
-#: For each module, a function that changes the module after its import.
-_CHANGES: Mapping[str, Callable[[ModuleType], None]] = {
-    "keras.src.utils.module_utils": _without_tensorflow,
-    "tensorflow._api.v2.nn": _with_later_cells,
-}
-
-
 class _Finder(MetaPathFinder):
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        is_changed = name in _LOOKS_FOR or name in _CHANGES
-        spec = PathFinder.find_spec(name, path, target) if is_changed else None
+        if name not in _OPTIONAL_IMPORTS and name != keras_internals.LAZY_MODULES:
+            return None
+        spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.loader is None:
             return None
         execute = spec.loader.exec_module
 
         def exec_module(module: ModuleType) -> None:
-            with _in_place(_LOOKS_FOR[name]() if name in _LOOKS_FOR else {}):
+            if name == keras_internals.LAZY_MODULES:
                 execute(module)
-            if name in _CHANGES:
-                _CHANGES[name](module)
+                _without_tensorflow(module)
+                return
+            make_stand_ins = _STAND_INS[_OPTIONAL_IMPORTS[name]]
+            with _in_place(make_stand_ins()):
+                execute(module)
 
         spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec
@@ -187,10 +117,8 @@ def lean() -> Iterator[None]:
     """
     finder = _Finder()
     sys.meta_path.insert(0, finder)
-    unused = {name: _Later(name) for name in (f"tensorflow._api.v2.{one}" for one in _UNUSED)}
-    unused[_SAVED_MODEL] = _LaterWithOldKeras(_SAVED_MODEL)
     try:
-        with _in_place(unused), _without_collections(), _compiled_once():
+        with _without_collections():
             yield
     finally:
         sys.meta_path.remove(finder)
@@ -201,7 +129,8 @@ def _without_collections() -> Iterator[None]:
     """Inside this context, Python does not search for unreachable objects. An import makes a
     million objects and hardly any garbage, so each search would take long and find nothing.
     """
-    was_on, freezes = gc.isenabled(), gc.get_freeze_count() > 0
+    was_on = gc.isenabled()
+    freezes = gc.get_freeze_count() > 0
     gc.disable()
     try:
         yield
@@ -211,18 +140,6 @@ def _without_collections() -> Iterator[None]:
             gc.unfreeze()
         if was_on:
             gc.enable()
-
-
-@contextmanager
-def _compiled_once() -> Iterator[None]:
-    """Inside this context, Python compiles each type that is written as text only once. TensorFlow
-    writes the same few names 20,000 times.
-    """
-    vars(typing).setdefault("compile", functools.cache(compile))
-    try:
-        yield
-    finally:
-        vars(typing).pop("compile", None)
 
 
 @contextmanager

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.tasks.losses import compiled_with
+from fluffle.worker.keras_internals import (
+    arguments_of,
+    compiled_with,
+    direct_layers_of,
+    layers_of,
+    producer_of,
+)
 
 if TYPE_CHECKING:
     import keras
@@ -51,7 +57,7 @@ def _all_found(model: keras.Model) -> Iterator[None]:
     import keras
 
     kinds = (keras.Regularizer, keras.Initializer, keras.constraints.Constraint)
-    values = [value for layer in model._flatten_layers() for value in vars(layer).values()]
+    values = [value for layer in layers_of(model) for value in vars(layer).values()]
     found: list[Any] = [value for value in values if isinstance(value, FunctionType)]
     found += [type(value) for value in values if isinstance(value, kinds)]
     own = dict.fromkeys(one for one in found if not str(one.__module__).startswith("keras."))
@@ -69,7 +75,7 @@ def _all_found(model: keras.Model) -> Iterator[None]:
 
 def batch_of(model: keras.Model) -> int | None:
     """Returns the only batch size that the model accepts, or None for any. Raises: UserError."""
-    remembers = any(getattr(layer, "stateful", False) for layer in model._flatten_layers())
+    remembers = any(getattr(layer, "stateful", False) for layer in layers_of(model))
     inputs = getattr(model, "inputs", None) or ()
     sizes = {tensor.shape[0] for tensor in inputs if remembers or _is_written(tensor)} - {None}
     if len(sizes) > 1:
@@ -84,9 +90,8 @@ def _is_written(tensor: Any) -> bool:
     In an input that Keras made, the dtype and the whole shape are always set. Users rarely set both
     the dtype and the whole shape.
     """
-    # The layer's arguments, or None if the layer wraps a tensor.
-    made = tensor._keras_history.operation._auto_config
-    return made is None or made.config["batch_shape"] is None or made.config["dtype"] is None
+    arguments = arguments_of(producer_of(tensor))  # None if the layer wraps a tensor
+    return arguments is None or arguments["batch_shape"] is None or arguments["dtype"] is None
 
 
 def _untrained(model: keras.Model) -> keras.Model:
@@ -111,7 +116,7 @@ def _cloned(model: keras.Model) -> keras.Model:
     whole = batch_of(model)
 
     def as_given(tensor: Any) -> Any:
-        name = tensor._keras_history.operation.name
+        name = producer_of(tensor).name
         return keras.Input(tensor.shape[1:], whole, tensor.dtype, name=name)
 
     if not isinstance(model, keras.Sequential):
@@ -120,7 +125,7 @@ def _cloned(model: keras.Model) -> keras.Model:
         return keras.models.clone_model(plain, input_tensors=inputs, clone_function=_again)
     layers = [
         as_given(layer.output) if isinstance(layer, keras.layers.InputLayer) else _again(layer)
-        for layer in model._flatten_layers(include_self=False, recursive=False)
+        for layer in direct_layers_of(model)
     ]
     return keras.Sequential(layers, name=model.name)
 
@@ -134,23 +139,23 @@ def _again(layer: keras.Layer) -> keras.Layer:
     import keras
 
     is_keras = type(layer).__module__.startswith("keras.")
-    kept = None if is_keras else getattr(layer, "_auto_config", None)
-    made_with = {} if kept is None else kept.config
+    arguments = None if is_keras else arguments_of(layer)
     try:
-        return type(layer).from_config({**made_with, **layer.get_config()})
+        return type(layer).from_config((arguments or {}) | layer.get_config())
     except (TypeError, ValueError):
         if is_keras and isinstance(layer, keras.Model):
             return _cloned(layer)
-        if kept is None:
+        if arguments is None:
             raise
-    twin = type(layer)(**made_with)
-    twin.name, twin.dtype_policy = layer.name, layer.dtype_policy
+    twin = type(layer)(**arguments)
+    twin.name = layer.name
+    twin.dtype_policy = layer.dtype_policy
     return twin
 
 
 def _adapt(twin: keras.Model, model: keras.Model) -> None:
     """Copy what a configuration lacks: LoRA adapters, vocabularies, and what is trainable."""
-    pairs = list(zip(twin._flatten_layers(), model._flatten_layers(), strict=True))
+    pairs = list(zip(layers_of(twin), layers_of(model), strict=True))
     for made, given in pairs:
         if getattr(given, "lora_enabled", False) and not made.lora_enabled:
             made.enable_lora(given.lora_rank, lora_alpha=given.lora_alpha)

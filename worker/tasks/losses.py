@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from fluffle.base.errors import nearest, printable
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import LossOrMetric
+from fluffle.worker.keras_internals import compiled_with
 
 if TYPE_CHECKING:
     import keras
@@ -89,20 +90,6 @@ def _is_method(function: Callable[..., Any]) -> bool:
     needed = [one for one in parameters.values() if one.default is one.empty]
     positional = sum(one.kind <= one.POSITIONAL_OR_KEYWORD for one in needed)
     return next(iter(parameters), "") == "self" or positional > 2
-
-
-def compiled_with(model: keras.Model) -> dict[str, Any]:
-    """Returns the loss, the metrics and the loss weights with which the model was compiled."""
-    # These private attributes of Keras keep the objects as they were passed to compile().
-    loss, record = model._compile_loss, model._compile_metrics
-    metrics = getattr(record, "_user_metrics", None)
-    if metrics is None:
-        metrics = getattr(record, "_user_weighted_metrics", None)
-    return {
-        "loss": getattr(loss, "_user_loss", None),
-        "loss_weights": getattr(loss, "_user_loss_weights", None),
-        "metrics": metrics,
-    }
 
 
 def named_accuracy(metrics: dict[str, float]) -> dict[str, float]:

@@ -14,8 +14,8 @@ import keras
 
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Variable
+from fluffle.worker.keras_internals import layers_of, statistics_shape_of
 from fluffle.worker.tasks.clone import batch_of
-from fluffle.worker.training.variables import layers_of
 
 
 def read_statistics(model: keras.Model) -> None:
@@ -72,7 +72,7 @@ def _statistic(weight: str) -> property:
     """
 
     def read(layer: Any) -> Any:
-        value = keras.ops.reshape(getattr(layer, weight), layer._broadcast_shape)
+        value = keras.ops.reshape(getattr(layer, weight), statistics_shape_of(layer))
         return keras.ops.cast(value, layer.compute_dtype)
 
     return property(read, lambda layer, value: None)

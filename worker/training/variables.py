@@ -9,7 +9,6 @@ error instead of computing wrong results.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
 from typing import Any
 
 import keras
@@ -18,6 +17,7 @@ import numpy as np
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import DTYPES, named
 from fluffle.worker.aliases import Variable
+from fluffle.worker.keras_internals import layers_of
 
 
 def parameters_of(model: keras.Model) -> list[Variable]:
@@ -83,11 +83,6 @@ def check_model(model: keras.Model) -> None:
             "the model has no trainable weights. Set trainable = True on the layers that clients "
             "should train."
         )
-
-
-def layers_of(model: keras.Model) -> Sequence[keras.Layer]:
-    """Returns all layers, including nested layers."""
-    return list(model._flatten_layers())
 
 
 def _is_float(variable: Variable) -> bool:

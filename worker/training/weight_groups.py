@@ -26,8 +26,9 @@ from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import FROZEN, spec
 from fluffle.schemas.training import WeightsTable
 from fluffle.worker.aliases import Variable
+from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.training.message_size import check_fits
-from fluffle.worker.training.variables import layers_of, payload, weights_of
+from fluffle.worker.training.variables import payload, weights_of
 
 Group = Literal["send", "keep", "freeze"]
 #: The prefix of the kept weights in a client's state.

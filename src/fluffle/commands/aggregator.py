@@ -55,7 +55,7 @@ def aggregator(
     from fluffle.base.signals import stopping
     from fluffle.broker.admin.consumer_timeout import warn_if_too_short
     from fluffle.broker.rabbitmq.broker import HEARTBEAT_S
-    from fluffle.broker.tracing import traced
+    from fluffle.broker.trace_settings import traced
     from fluffle.commands.service import connect, may_leave_early, metrics_at, wait_for_signal
     from fluffle.commands.summary import STOPPED, exit_as, print_json
     from fluffle.config.device_files import check_travels

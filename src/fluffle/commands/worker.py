@@ -105,7 +105,8 @@ def worker(
         )
         _reside(site, helper_key, signing_key, journal)
         return
-    from fluffle.broker.tracing import OFF, traced
+    from fluffle.broker.trace_settings import traced
+    from fluffle.broker.tracing import OFF
     from fluffle.commands.reside import import_keras_ahead
     from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
     from fluffle.monitor.metrics import WorkerMetrics
@@ -161,7 +162,7 @@ def _reside(
     site: SiteOptions, helper_key: str, signing_key: Path | None, journal: Path | None
 ) -> None:
     """Take part as a site without a policy file. Raises: UserError."""
-    from fluffle.broker.tracing import wanted
+    from fluffle.broker.trace_settings import wanted
     from fluffle.commands.reside import reside
     from fluffle.worker.services.journal import Journal
     from fluffle.worker.site.gate import Gate

@@ -67,44 +67,14 @@ def test_what_keras_looks_for_in_passing_is_imported_when_it_is_used(tmp_path: P
     assert (tmp_path / "a.png").stat().st_size > 0
 
 
-@pytest.mark.thorough
-def test_parts_of_tensorflow_that_training_does_not_use_are_imported_when_they_are_used() -> None:
+def test_tensorflow_is_whole_for_the_code_of_users() -> None:
     done = run(
-        "import gc, sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
-        "import tensorflow as tf; print('tensorflow._api.v2.compat' in sys.modules)\n"
-        "print(tf.compat.v1.get_default_graph().building_function, tf.compat.as_text(b'a'))\n"
-        "tf.debugging.assert_equal(1, 1); print(tf.lite.Optimize.DEFAULT.name)\n"
-        "import tensorflow.compat.v1 as old; print(old.Session.__name__, gc.isenabled())"
+        "import gc; from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "import tensorflow as tf\n"
+        "print('Checkpoint' in dir(tf.train), 'RNNCellDropoutWrapper' in dir(tf.nn))\n"
+        "print(tf.lite.Optimize.DEFAULT.name, gc.isenabled())"
     )
-    assert done.stdout.split() == ["False", "False", "a", "DEFAULT", "Session", "True"], done.stderr
-
-
-@pytest.mark.thorough
-def test_a_later_import_replaces_no_other_part_of_tensorflow() -> None:
-    done = run(
-        "from fluffle.worker.engines.runtime import configure; configure(1)\n"
-        "import tensorflow as tf; from operator import attrgetter\n"
-        "from fluffle.worker.engines.lean_import import _UNUSED\n"
-        "before = dict(vars(tf))\n"
-        "for part in (*_UNUSED, 'saved_model'): hasattr(attrgetter(part)(tf), 'anything')\n"
-        "print([name for name in before if not vars(tf)[name] is before[name]])"
-    )
-    assert done.stdout.strip() == "[]", done.stderr
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    ("used", "name"),
-    [("nn.RNNCellDropoutWrapper", "DropoutWrapper"), ("saved_model.load", "load")],
-)
-def test_the_old_keras_in_tensorflow_is_imported_when_it_is_needed(used: str, name: str) -> None:
-    done = run(
-        "import sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
-        "import tensorflow as tf; print('tensorflow.python.keras' in sys.modules)\n"
-        f"print(tf.{used}.__name__, 'tensorflow.python.keras' in sys.modules)\n"
-        "print(hasattr(tf.nn, 'unknown'))"
-    )
-    assert done.stdout.split() == ["False", name, "True", "False"], done.stderr
+    assert done.stdout.split() == ["True", "True", "DEFAULT", "True"], done.stderr
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from fluffle.worker.engines.jax.convolutions import rewritten
 from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer, repeated
 from fluffle.worker.engines.jax.layout import Layout, Shape
 from fluffle.worker.engines.jax.support import convolves_on_cpu, steps_plainly
+from fluffle.worker.keras_internals import clear_losses, learning_rate_of
 from fluffle.worker.tasks.structure import mapped
 from fluffle.worker.tasks.weighting import along
 from fluffle.worker.training.algorithms import registry as algorithms
@@ -83,7 +84,7 @@ class Program:
         self._zero = [jnp.asarray(v.value) for v in self._metrics]
         #: The optimizer's initial state, for clients without a kept state.
         self.slots = [np.asarray(v.value) for v in optimizer.variables]
-        rate = optimizer._learning_rate
+        rate = learning_rate_of(optimizer)
         self._rate = next((i for i, v in enumerate(optimizer.variables) if v is rate), None)
 
     def training(self, shape: Shape, shared: bool) -> Callable[..., Any]:
@@ -300,7 +301,7 @@ class Program:
         held = [*zip(self._parameters, weights, strict=True)]
         held += zip(self._others, others, strict=True)
         held += zip(self._metrics, metrics, strict=True)
-        self._model._clear_losses()  # remove losses of an earlier trace
+        clear_losses(self._model)  # remove losses of an earlier trace
         # Without collect_losses, Keras would drop the losses that layers add, such as losses from
         # add_loss() and from activity regularizers.
         with keras.StatelessScope(state_mapping=held, collect_losses=True) as scope:

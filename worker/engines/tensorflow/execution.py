@@ -22,6 +22,8 @@ from typing import Any
 
 import tensorflow as tf
 
+from fluffle.worker.engines.tensorflow.internals import NOT_INLINED
+
 _DEFAULT, _SINGLE = "", "SINGLE_THREADED_EXECUTOR"
 #: The largest number of operations in a small graph. Tracing a larger graph again takes longer than
 #: computing metrics in each epoch.
@@ -37,7 +39,7 @@ class Execution:
     """
 
     def __init__(self, step: Callable[[Any], Any]) -> None:
-        function = tf.function(step, autograph=False, experimental_attributes={"_noinline": True})
+        function = tf.function(step, autograph=False, experimental_attributes=NOT_INLINED)
         traced = function.get_concrete_function(tf.TensorSpec([None], tf.int32))
         operations = traced.graph.get_operations()
         single = not (

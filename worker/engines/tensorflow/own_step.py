@@ -22,6 +22,7 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.aliases import Graph, Nested, Tensor, Variable
 from fluffle.worker.engines.tensorflow.optimizers import OfKeras
 from fluffle.worker.engines.tensorflow.trainer import Trainer
+from fluffle.worker.keras_internals import trainable_when_built
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.building import BUILDING, floats
@@ -123,7 +124,7 @@ class OwnStepTrainer(Trainer):
             found: list[tuple[Variable, Tensor]] = []
             for optimizer in optimizers_of(self._model):
                 fresh = type(optimizer).from_config(optimizer.get_config())
-                starts = OfKeras(fresh, optimizer._trainable_variables).starts
+                starts = OfKeras(fresh, trainable_when_built(optimizer)).starts
                 found += zip(optimizer.variables, starts, strict=True)
             return found
 

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from fluffle.worker.aliases import Graph, Tensor, Variable
+from fluffle.worker.engines.tensorflow.internals import dtype_behind
 
 
 def with_other_variables(
@@ -34,8 +35,10 @@ def with_other_variables(
 
 def _copied(captured: Tensor) -> Tensor:
     """Returns a new variable if the tensor is the handle of a variable, otherwise the tensor."""
-    if captured.dtype != tf.resource or captured._handle_data is None:
+    if captured.dtype != tf.resource:
         return captured
-    (content,) = captured._handle_data.shape_and_type
-    value = tf.raw_ops.ReadVariableOp(resource=captured, dtype=tf.as_dtype(content.dtype))
+    dtype = dtype_behind(captured)
+    if dtype is None:
+        return captured
+    value = tf.raw_ops.ReadVariableOp(resource=captured, dtype=tf.as_dtype(dtype))
     return tf.Variable(value, trainable=False)

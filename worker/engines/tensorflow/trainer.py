@@ -24,6 +24,7 @@ from fluffle.worker.engines.tensorflow.batches import Batches
 from fluffle.worker.engines.tensorflow.epochs import Epochs
 from fluffle.worker.engines.tensorflow.execution import Execution
 from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
+from fluffle.worker.engines.tensorflow.internals import call_unchecked
 from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped, watched
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
@@ -159,7 +160,7 @@ class Trainer(ModelTrainer):
             inputs = [tf.constant(indices, tf.int32), tf.constant(seeds), tf.constant(counts)]
             # A usual call compares all inputs with the signature, which takes a sixth of a small
             # client's time. ``_checked`` has already compared the weights.
-            values, metrics = function._call_flat([*weights, *inputs], function.captured_inputs)
+            values, metrics = call_unchecked(function, [*weights, *inputs])
         found = floats(metrics)
         self._check_inputs("dataset", indices, found)
         return TrainingResult(self._named(values), len(indices), found)

@@ -1,0 +1,33 @@
+"""Every private name of TensorFlow that Fluffle uses. A new release of TensorFlow may change these
+names.
+
+This module does not import TensorFlow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from fluffle.worker.aliases import Graph, Tensor
+
+#: Modules of TensorFlow, each with an optional package that it imports although training does not
+#: need it.
+OPTIONAL_IMPORTS = {"tensorflow.lite.python.util": "jax"}
+#: With these attributes, TensorFlow calls a function, and does not copy it into its caller's graph.
+NOT_INLINED = {"_noinline": True}
+
+
+def call_unchecked(function: Graph, inputs: Sequence[Tensor]) -> Any:
+    """Call a traced function without comparing the inputs with its signature."""
+    return function._call_flat(inputs, function.captured_inputs)
+
+
+def dtype_behind(handle: Tensor) -> int | None:
+    """Returns the number of the dtype of a variable, given its handle. Returns None for other
+    resources, such as look-up tables.
+    """
+    if handle._handle_data is None:
+        return None
+    (content,) = handle._handle_data.shape_and_type
+    return int(content.dtype)

@@ -1,0 +1,87 @@
+"""Every private name of Keras that Fluffle uses. A new release of Keras may change these names.
+
+This module does not import Keras.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from fluffle.worker.aliases import LossOrMetric, Tensor, Variable
+
+if TYPE_CHECKING:
+    import keras
+
+#: Modules of Keras, each with an optional package that it imports although training does not
+#: need it.
+OPTIONAL_IMPORTS = {
+    "keras.src.callbacks.orbax_checkpoint": "jax",
+    "keras.src.saving.file_editor": "IPython",
+    "keras.src.trainers.data_adapters.array_slicing": "pandas",
+    "keras.src.utils.audio_dataset_utils": "scipy",
+    "keras.src.visualization.plot_bounding_box_gallery": "matplotlib",
+    "keras.src.visualization.plot_image_gallery": "matplotlib",
+}
+#: The module whose attribute ``tensorflow`` tells Keras whether TensorFlow is available.
+LAZY_MODULES = "keras.src.utils.module_utils"
+
+
+def layers_of(model: keras.Model) -> Sequence[keras.Layer]:
+    """Returns the model and all its layers, including nested layers. Outer layers come first."""
+    return list(model._flatten_layers())
+
+
+def direct_layers_of(model: keras.Model) -> Sequence[keras.Layer]:
+    """Returns the layers of a model, including its input layer, but without nested layers."""
+    return list(model._flatten_layers(include_self=False, recursive=False))
+
+
+def producer_of(tensor: keras.KerasTensor) -> keras.Layer:
+    """Returns the layer whose output is this symbolic tensor."""
+    return tensor._keras_history.operation
+
+
+def arguments_of(layer: keras.Layer) -> dict[str, Any] | None:
+    """Returns the arguments with which a layer was made; None unless all were simple values."""
+    record = getattr(layer, "_auto_config", None)
+    return None if record is None else dict(record.config)
+
+
+def trainable_when_built(owner: keras.Layer | keras.Optimizer) -> Sequence[Variable]:
+    """Returns the variables that an optimizer updates, or those of a layer that could be trained,
+    even if they are frozen. Statistics are not among them.
+    """
+    return list(owner._trainable_variables)
+
+
+def compiled_with(model: keras.Model) -> dict[str, Any]:
+    """Returns the loss, the metrics and the loss weights as they were passed to ``compile``."""
+    metrics = getattr(model._compile_metrics, "_user_metrics", None)
+    if metrics is None:
+        metrics = getattr(model._compile_metrics, "_user_weighted_metrics", None)
+    return {
+        "loss": getattr(model._compile_loss, "_user_loss", None),
+        "loss_weights": getattr(model._compile_loss, "_user_loss_weights", None),
+        "metrics": metrics,
+    }
+
+
+def function_of(metric: keras.Metric) -> LossOrMetric | None:
+    """Returns the function whose mean a metric computes, or None for other kinds of metrics."""
+    return getattr(metric, "_fn", None)
+
+
+def learning_rate_of(optimizer: keras.Optimizer) -> Variable | Tensor:
+    """Returns the variable or the schedule that holds the learning rate, not the rate's value."""
+    return optimizer._learning_rate
+
+
+def clear_losses(model: keras.Model) -> None:
+    """Forget the losses that layers have added in earlier calls."""
+    model._clear_losses()
+
+
+def statistics_shape_of(layer: keras.layers.Normalization) -> Sequence[int]:
+    """Returns the shape in which the layer applies its mean and variance to inputs."""
+    return list(layer._broadcast_shape)
