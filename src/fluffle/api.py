@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 #: process shares, so a second run could change the results of the first one.
 _ONE = threading.Lock()
 
+#: Python looks for old paths, such as ``fluffle.api.runs``, only below a module that has this name.
+__path__: list[str] = []
+
 
 class Stopped(OneLine, KeyboardInterrupt):
     """A run was interrupted and can be resumed. ``.run`` is the unfinished run."""

@@ -14,9 +14,9 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.verify import verify
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.training.interface import Job
+from fluffle.worker.training.interrupt import TrainingStopped
 from tests.simulation.pull import TASK
 from tests.worker.sharing import shared
 

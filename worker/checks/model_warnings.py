@@ -11,7 +11,7 @@ from fluffle.schemas import Experiment
 from fluffle.schemas.tensors import DTYPES
 from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Variable
-from fluffle.worker.keras_internals import trainable_when_built
+from fluffle.worker.keras_internals import layers_of, trainable_when_built
 from fluffle.worker.tasks.losses import loss_of
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def _say_what_travels_for_nothing(model: keras.Model) -> None:
     if wasted < _WORTH_SAYING:
         return
     paths = paths_of(model)
-    rest = {paths[one] for one in still if one in paths}
+    rest = {paths[key] for key in frozen if key in paths}
     trained = {paths[id(v)] for v in model.weights if v.trainable}
     ways = {"freeze": _patterns(rest, trained), "send": _patterns(trained, rest)}
     short = [f"weights.{way} = {found}" for way, found in ways.items() if len(found) <= _PATTERNS]

@@ -38,7 +38,6 @@ from fluffle.schemas.messages import order
 from fluffle.schemas.steps import Noise
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_slot_trainer
-from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
 from fluffle.worker.services import turn as steps
 from fluffle.worker.services.answers import (
     Account,
@@ -55,6 +54,7 @@ from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated import SimulatedDevices
 from fluffle.worker.services.turnstile import Turnstile
 from fluffle.worker.training.interface import LocalTrainer
+from fluffle.worker.training.interrupt import TrainingStopped
 
 _log = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import model_groups, named
-from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
+from fluffle.worker.training.interrupt import TrainingStopped
 
 #: The ways in which a client can be bad. Workers notice the first two, the aggregator the others.
 FLAWS = ("raises", "nan", "no_examples", "too_many_examples")

@@ -25,7 +25,6 @@ from fluffle.worker.engines.tensorflow.epochs import Epochs
 from fluffle.worker.engines.tensorflow.execution import Execution
 from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
 from fluffle.worker.engines.tensorflow.internals import call_unchecked
-from fluffle.worker.engines.tensorflow.interrupt import TrainingStopped, watched
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
 from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
@@ -36,6 +35,7 @@ from fluffle.worker.tasks.weighting import along
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given, Turn
 from fluffle.worker.training.building import BUILDING, floats
 from fluffle.worker.training.interface import Job, TrainingResult
+from fluffle.worker.training.interrupt import TrainingStopped, watched
 from fluffle.worker.training.local_state import forget
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH, ModelTrainer
 from fluffle.worker.training.phases import Stage
