@@ -19,7 +19,7 @@ from hypothesis import settings
 from fluffle.base.errors import UserError
 from fluffle.broker.admin.node import find_server
 from fluffle.worker.engines.lean_import import lean
-from tests import command_tree  # noqa: F401
+from tests import command_tree, selection  # noqa: F401
 from tests.node import Node
 
 # Tests must not fail because the machine is busy.
@@ -33,7 +33,8 @@ CONTAINER = "FLUFFLE_TEST_BROKER"
 SLOW = ("compose", "cluster", "nightly", "thorough", "network", "rabbitmq", "tensorflow", "slow")
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(selection)
     parser.addoption(
         "--fast", action="store_true", help=f"leave out tests with the marks {', '.join(SLOW)}"
     )

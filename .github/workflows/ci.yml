@@ -49,6 +49,7 @@ jobs:
           --health-interval 10s --health-timeout 30s --health-retries 12
     env:
       FLUFFLE_TEST_BROKER: amqp://guest:guest@127.0.0.1:5679/%2F
+      FLUFFLE_NO_SKIPS: "1"
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -61,9 +62,44 @@ jobs:
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
           rabbitmq-server strace chromium-browser chromium-chromedriver prometheus
           && sudo systemctl disable --now rabbitmq-server prometheus
-      - run: make test-all
+      - run: make test test-thorough
       - if: github.event_name == 'schedule'
         run: make test-nightly
+
+  extras:
+    name: Flower, PyTorch, scikit-learn and the trackers
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    env:
+      FLUFFLE_NO_SKIPS: "1"
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: >-
+          sudo apt-get update && sudo apt-get install --yes --no-install-recommends rabbitmq-server
+          && sudo systemctl disable --now rabbitmq-server
+      - run: make test-extras
+
+  arm:
+    name: First command on ${{ matrix.machine }}
+    runs-on: ${{ matrix.machine }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        machine: [macos-15, ubuntu-24.04-arm]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: make help
+      - run: make run ARGS="--out runs/first"
+      - run: .venv/bin/python -c "import fluffle; assert fluffle.load('runs/first').accuracy > 0.96"
+      - run: make wheel
+      - run: make test-fast TESTS="tests/schemas tests/aggregator tests/simulation"
 
   chaos:
     runs-on: ubuntu-24.04

@@ -1,7 +1,4 @@
-"""The Helm chart: made of the Kustomize base, and equal to it.
-
-``test_helm_itself_…`` wants ``helm-python-sdk``, which has Helm in it (240 MB) and is in no extra.
-"""
+"""The Helm chart: made of the Kustomize base, and equal to it."""
 
 from __future__ import annotations
 
@@ -10,6 +7,7 @@ import importlib.util
 import json
 import re
 import shutil
+import subprocess
 from collections.abc import Mapping
 from typing import Any
 
@@ -110,16 +108,21 @@ def test_what_is_set_is_where_it_belongs(chart: Any) -> None:
     assert made["ConfigMap", "experiment-HASH"]["data"]["experiment.toml"] == OTHERS["experiment"]
 
 
+def helm_template(values: Mapping[str, Any]) -> subprocess.CompletedProcess[str]:
+    command = ["helm", "template", "release", str(CHART), "--namespace=fluffle", "--values=-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
+
+
+@pytest.mark.skipif(shutil.which("helm") is None, reason="Helm is not installed")
 def test_helm_itself_makes_the_same_of_it_and_refuses_values_that_it_does_not_know(
     chart: Any,
 ) -> None:
-    helm = pytest.importorskip("helm_python")
-    with helm.Chart.load(CHART) as loaded:
-        for values in ({}, OTHERS):
-            made = loaded.render(values, name="release", namespace="fluffle")
-            manifests = [one for text in made.values() for one in yaml.safe_load_all(text) if one]
-            expected = filled_in(OTHERS) if values else chart.built()
-            assert by_name(manifests) == by_name(expected)
-        for wrong in ({"worker": 3}, {"images": {"worker": "f"}}, {"workers": "two"}):
-            with pytest.raises(helm.HelmError):
-                loaded.render(wrong, name="release", namespace="fluffle")
+    for values, expected in (({}, chart.built()), (OTHERS, filled_in(OTHERS))):
+        rendered = helm_template(values)
+        assert rendered.returncode == 0, rendered.stderr
+        manifests = [manifest for manifest in yaml.safe_load_all(rendered.stdout) if manifest]
+        assert by_name(manifests) == by_name(expected)
+    for wrong in ({"worker": 3}, {"images": {"worker": "f"}}, {"workers": "two"}):
+        rendered = helm_template(wrong)
+        assert rendered.returncode == 1
+        assert "schema" in rendered.stderr

@@ -1,0 +1,63 @@
+"""What ``make`` installs, and when. A recorder stands in for pip."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.docs import ROOT
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> Path:
+    """An environment whose programs only print how they were called."""
+    (tmp_path / "bin").mkdir()
+    for name in ("pip", "fluffle"):
+        (tmp_path / "bin" / name).write_text(f'#!/bin/sh\necho {name} "$@"\n')
+        (tmp_path / "bin" / name).chmod(0o755)
+    return tmp_path
+
+
+def make_run(environment: Path, *variables: str) -> str:
+    # If make has started the tests, its own variables must not reach this make.
+    command = ["make", "run", f"VENV={environment}", *variables]
+    only_path = {"PATH": os.environ["PATH"]}
+    done = subprocess.run(command, cwd=ROOT, env=only_path, capture_output=True, text=True)
+    return done.stdout + done.stderr
+
+
+def test_another_build_of_tensorflow_replaces_the_first_and_stays(environment: Path) -> None:
+    assert "requirements/cpu.txt" in make_run(environment)
+    assert "pip" not in make_run(environment)
+    for extra in ("gpu", "cpu"):
+        calls = make_run(environment, f"EXTRA={extra}")
+        assert calls.index("uninstall") < calls.index(f"requirements/{extra}.txt")
+        assert "pip" not in make_run(environment)
+
+
+def test_the_newest_versions_replace_the_locked_ones(environment: Path) -> None:
+    make_run(environment)
+    assert "--upgrade" in make_run(environment, "LOCKED=")
+
+
+def test_an_unknown_extra_is_refused(environment: Path) -> None:
+    assert "EXTRA must be cpu or gpu, not cuda" in make_run(environment, "EXTRA=cuda")
+
+
+def test_a_python3_that_is_too_old_is_passed_over(tmp_path: Path) -> None:
+    # Given the python3 of macOS, and a newer one
+    for name in ("python3", "python3.14"):
+        (tmp_path / name).write_text("#!/bin/sh\nexit 1\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "python3.13").symlink_to(sys.executable)
+    path = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    script = ROOT / "scripts" / "find-python"
+    assert subprocess.check_output([script], env=path, text=True) == "python3.13\n"
+    # But a Python that the user has named is never replaced
+    named = subprocess.run([script, "python3"], env=path, capture_output=True, text=True)
+    assert (named.returncode, named.stdout) == (2, "")
+    assert "needs Python 3.11 to 3.14" in named.stderr
