@@ -22,10 +22,13 @@ MAX_PREFETCH = 64
 MAX_PREFETCH_BYTES = 256 * MIB
 #: If fewer than ``FEW`` updates fit into memory, an update may stay unacked ``LONGER`` times as
 #: long as usual, but at most ``LONGEST_S`` seconds. The broker's ack timeout is 30 minutes.
-FEW, LONGER, LONGEST_S = 16, 10, 600.0
+FEW = 16
+LONGER = 10
+LONGEST_S = 600.0
 #: An update may be this many times as large as the model, plus this number of bytes for a header.
 #: SCAFFOLD sends two models.
-MAX_MODELS, HEAD_BYTES = 4, 4 * MIB
+MAX_MODELS = 4
+HEAD_BYTES = 4 * MIB
 #: Until the run has a model, a message may need at most this share of the memory (a quarter). A
 #: message is copied when it arrives, and again when it is published or rejected.
 FIRST_PART = 4
@@ -100,7 +103,9 @@ class Intake:
 
     def ack(self) -> None:
         """Ack all remembered messages, because the ledger has stored their updates."""
-        deliveries, self.unacked, self._deliveries = self._deliveries, {}, []
+        deliveries = self._deliveries
+        self.unacked = {}
+        self._deliveries = []
         self._port.ack(deliveries)
 
     def fit(self, model: Envelope) -> None:

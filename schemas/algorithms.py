@@ -77,8 +77,10 @@ def check_algorithm(experiment: Experiment) -> None:
     """Check that ``training.algorithm`` fits the rest of the experiment. Raises: ValueError if the
     algorithm does not fit; NoEffect for a key that has no effect.
     """
-    training, task = experiment.training, experiment.task.name
-    name, parameters = training.algorithm, training.algorithm_parameters
+    training = experiment.training
+    task = experiment.task.name
+    name = training.algorithm
+    parameters = training.algorithm_parameters
     strategy = experiment.aggregation.strategy
     with_fluffle = not is_custom(task) and task not in TASK.installed()
     if training.keep_state and (name is None or name in ALGORITHMS) and with_fluffle:
@@ -106,7 +108,8 @@ def check_algorithm(experiment: Experiment) -> None:
 
 def check_fedrep(experiment: Experiment) -> None:
     """Checks that each training has epochs for both of FedRep's phases. Raises: ValueError."""
-    training, devices = experiment.training, experiment.devices
+    training = experiment.training
+    devices = experiment.devices
     if not experiment.keeps_weights:
         raise ValueError(
             "training.algorithm = 'fedrep' needs the key weights.keep, which selects the client's "

@@ -122,8 +122,16 @@ class PartitionTable(PlanTable):
 #: Partitions that come with Fluffle. One table has the keys of all of them.
 PARTITIONS = dict.fromkeys(
     (
-        *("contiguous", "iid", "shards", "dirichlet", "dirichlet-by-class"),
-        *("labels", "quantity", "power-law", "similarity", "natural"),
+        "contiguous",
+        "iid",
+        "shards",
+        "dirichlet",
+        "dirichlet-by-class",
+        "labels",
+        "quantity",
+        "power-law",
+        "similarity",
+        "natural",
     ),
     PartitionTable,
 )

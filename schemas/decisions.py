@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from fluffle.schemas.experiment import Experiment
 
 #: The default selection and trigger, which fit every experiment.
-UNIFORM, UPDATES = "uniform", "updates"
+UNIFORM = "uniform"
+UPDATES = "updates"
 
 
 def check_names(experiment: Experiment) -> None:
@@ -39,7 +40,8 @@ def _chosen(experiment: Experiment) -> Iterator[tuple[Registry, str, str, _Param
     """Yields the registry, key, name and parameters of the selection and of the trigger. Leaves out
     a default selection or trigger.
     """
-    one, other = experiment.participation, experiment.aggregation
+    one = experiment.participation
+    other = experiment.aggregation
     if (one.selection, one.selection_parameters) != (UNIFORM, None):
         yield SELECTION, "participation.selection", one.selection, one.selection_parameters
     if (other.trigger, other.trigger_parameters) != (UPDATES, None):

@@ -77,7 +77,8 @@ def is_device(row: Row) -> bool:
     """Returns whether a row of hardware is valid: finite times in s, positive speeds in bytes/s."""
     if len(row) != len(HARDWARE_COLUMNS):
         return False
-    times, rates = row[:2], row[2:]
+    times = row[:2]
+    rates = row[2:]
     return all(0 <= value < math.inf for value in times) and all(value > 0 for value in rates)
 
 

@@ -24,9 +24,17 @@ from fluffle.schemas.table import (
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "article": {"delay": "exponential", "delay_s": 2.0, "delay_of": "turn", "dropout": 0.1},
     "phones": {
-        **{"availability": "diurnal", "available": 0.3, "dropout": 0.1, "stragglers": 0.2},
-        **{"delay": "log_normal", "delay_s": 60.0, "delay_shape": 1.0, "delay_of": "client"},
-        **{"latency_s": 0.1, "download_bytes_per_s": 2.5e6, "upload_bytes_per_s": 6e5},
+        "availability": "diurnal",
+        "available": 0.3,
+        "dropout": 0.1,
+        "stragglers": 0.2,
+        "delay": "log_normal",
+        "delay_s": 60.0,
+        "delay_shape": 1.0,
+        "delay_of": "client",
+        "latency_s": 0.1,
+        "download_bytes_per_s": 2.5e6,
+        "upload_bytes_per_s": 6e5,
     },
 }
 

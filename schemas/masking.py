@@ -53,7 +53,8 @@ SIGNATURE_BYTES = 64
 #: The length of a seal that also contains a signature.
 SIGNED_SEAL_BYTES = SEAL_BYTES + SIGNATURE_BYTES
 #: The names of a masked update's tensors.
-WORDS, SEAL = "masked/words", "masked/seal"
+WORDS = "masked/words"
+SEAL = "masked/seal"
 #: How many keystream words are in memory at once: few enough to fit into a core's cache.
 _BLOCK = 2**16
 
@@ -137,7 +138,9 @@ def fixed(tensors: Tensors, scale: float, most: float) -> Words:
 
 def real(words: Words, like: Mapping[str, Any], scale: float) -> dict[str, NDArray[np.float64]]:
     """Convert whole numbers back into tensors: the reverse of ``fixed``, except for rounding."""
-    values, found, at = words.view(np.int32) / scale, {}, 0
+    values = words.view(np.int32) / scale
+    found = {}
+    at = 0
     for name in masked_names(like):
         size = like[name].size
         found[name] = values[at : at + size].reshape(like[name].shape)
@@ -254,7 +257,8 @@ def sign(seed: bytes, signing_key: bytes, key: str, info: bytes) -> bytes:
 
 def check_signature(opened: bytes, signer: str | None, key: str, info: bytes) -> None:
     """Raises: DecodeError if the signature is missing, or was not made with this client's key."""
-    seed, signature = opened[:SEED_BYTES], opened[SEED_BYTES:]
+    seed = opened[:SEED_BYTES]
+    signature = opened[SEED_BYTES:]
     if signer is None:
         raise DecodeError("the client's signing key is not known")
     if not signature:

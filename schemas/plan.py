@@ -109,7 +109,8 @@ class Plan(Table):
             stops_beyond=experiment.stops_beyond,
             secure=secure_plan(experiment, helper_key),
         )
-        plan._code, plan._data = code, data
+        plan._code = code
+        plan._data = data
         return plan
 
     def admits(self, client: str) -> bool:

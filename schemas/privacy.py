@@ -108,7 +108,8 @@ def separation_of(experiment: Experiment) -> int:
 
 
 def _check_sampling(experiment: Experiment) -> None:
-    participation, aggregation = experiment.participation, experiment.aggregation
+    participation = experiment.participation
+    aggregation = experiment.aggregation
     wrong = {
         "with participation.mode = 'cohort'": participation.mode != "cohort",
         "with participation.over_selection = 1": participation.over_selection > 1,

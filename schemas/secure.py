@@ -119,7 +119,8 @@ def check_secure(experiment: Experiment) -> None:
     table = experiment.secure_aggregation
     if table is None:
         return
-    aggregation, name = experiment.aggregation, experiment.aggregation.strategy
+    aggregation = experiment.aggregation
+    name = experiment.aggregation.strategy
     able = [one for one, keys in strategies().items() if keys.linear]
     if name not in able:
         raise ValueError(

@@ -86,7 +86,8 @@ class OnlyWith:
 
     def why(self, name: str, table: Table) -> str:
         """Returns the reason why the key has no effect. ``name`` is the table's name."""
-        other, found = f"{name}.{self.key}", table.effective(self.key)
+        other = f"{name}.{self.key}"
+        found = table.effective(self.key)
         if not self.values:
             return f"without {other}"
         given = f"without {other}" if found is None else f"with {other} = {found!r}"

@@ -26,8 +26,18 @@ Spec = dict[str, tuple[str, tuple[int, ...]]]
 DTYPES: Mapping[str, np.dtype[np.generic]] = {
     name: np.dtype(name).newbyteorder("<")
     for name in (
-        *("float16", "float32", "float64", "bool"),
-        *("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
+        "float16",
+        "float32",
+        "float64",
+        "bool",
+        "int8",
+        "int16",
+        "int32",
+        "int64",
+        "uint8",
+        "uint16",
+        "uint32",
+        "uint64",
     )
 } | {"bfloat16": np.dtype(ml_dtypes.bfloat16)}
 

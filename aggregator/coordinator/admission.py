@@ -120,7 +120,8 @@ class UpdateAdmission:
         self, update: ClientUpdate, version: int, running: bool, buffer: Buffer, turns: Turns
     ) -> AdmittedUpdate | str:
         """Returns the update if the next version may use it. Otherwise, returns the reason."""
-        rules, model = self.rules, buffer.model
+        rules = self.rules
+        model = buffer.model
         if reason := self._breaks_rules(update, version, buffer.expected):
             return reason
         # The tensors' lengths are needed later anyway, and they usually prove that all values are
@@ -144,7 +145,8 @@ class UpdateAdmission:
 
     def _breaks_rules(self, update: ClientUpdate, version: int, expected: Spec) -> str | None:
         """Returns the reason for a rejection, if it is known without reading the values."""
-        rules, staleness = self.rules, version - update.base_version
+        rules = self.rules
+        staleness = version - update.base_version
         if update.run.run_id != rules.run.run_id:
             return "unknown_run"
         if _is_stranger(update, rules):

@@ -173,7 +173,8 @@ class Buffer:
         """Returns the updates that the ledger has not recorded yet. The caller must record them,
         because the buffer does not return them again.
         """
-        fresh, self._fresh = self._fresh, []
+        fresh = self._fresh
+        self._fresh = []
         self._recorded += fresh
         return fresh
 
@@ -201,7 +202,11 @@ class Buffer:
         return self._clear()
 
     def _clear(self) -> list[UpdateRecord]:
-        fresh, self._fresh, self._recorded, self._waiting = self._fresh, [], [], {}
+        fresh = self._fresh
+        self._fresh = []
+        self._recorded = []
+        self._waiting = {}
         self._unsummed = []
-        self._examples, self._clients = 0, set()
+        self._examples = 0
+        self._clients = set()
         return fresh

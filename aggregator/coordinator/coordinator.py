@@ -184,7 +184,8 @@ class Coordinator:
         self._strategy = strategy
         self.admission = UpdateAdmission(experiment, run, strategy.sends, checkpoint, code)
         self._listens = listener_of(strategy) is not None
-        self._heard, self._unheard = checkpoint.heard, list(checkpoint.unheard)
+        self._heard = checkpoint.heard
+        self._unheard = list(checkpoint.unheard)
         self.stopping = Stopping(experiment.experiment, checkpoint.evaluations)
         self._hold_updates = 32  # until the caller sets another limit
         self._timers = Timers(experiment, checkpoint.elapsed_s)
@@ -477,12 +478,14 @@ class Coordinator:
             yield from self._issue(now)
 
     def _ask_helper(self) -> Unmask:
-        members, words = self.buffer.members(), self.buffer.words()
+        members = self.buffer.members()
+        words = self.buffer.words()
         return Unmask(UnmaskRequest.of(self.run, self.version + 1, words, members))
 
     def _step(self, closed_by: str, now: float) -> Iterator[Effect]:
         folds = self.buffer.step(self._unheard)
-        heard, self._unheard = [version for version, _ in self._unheard], []
+        heard = [version for version, _ in self._unheard]
+        self._unheard = []
         self.version += 1
         self.updates += len(self.buffer.closed)
         self.admission.recent.add(self.buffer.closed)
@@ -492,7 +495,8 @@ class Coordinator:
         self._timers.release()
         self.turns.start_version()
         self._failures.start_version()
-        state, turn = self.buffer.state, self.turns.resume_from
+        state = self.buffer.state
+        turn = self.turns.resume_from
         is_last = self.version >= self.experiment.experiment.versions
         publish = None if is_last else self._publish()
         model = None if publish is None else publish.model
@@ -577,7 +581,8 @@ class Coordinator:
         """
         if not self.experiment.samples_secretly:
             return self.updates
-        rate, clients = self.experiment.participation.sampling_rate, self.experiment.task.clients
+        rate = self.experiment.participation.sampling_rate
+        clients = self.experiment.task.clients
         return round(self.version * rate * clients)
 
     # ---- the end

@@ -14,7 +14,8 @@ from fluffle.schemas.codec import one_line
 
 #: If a version needs clients that have failed, they get new turns until as many trainings have
 #: failed in a row as clients train at the same time, but at least and at most these numbers.
-MIN_TRIES, MAX_TRIES = 3, 30
+MIN_TRIES = 3
+MAX_TRIES = 30
 #: After so many failures in a row, the coordinator does not try all remaining clients.
 MAX_FAILURES = 100
 
@@ -101,7 +102,9 @@ class Failures:
 
 def _needed(experiment: Experiment) -> str:
     """Returns how many updates a version needs, with the key that requires this number."""
-    aggregation, quorum, least = experiment.aggregation, experiment.quorum, experiment.min_updates
+    aggregation = experiment.aggregation
+    quorum = experiment.quorum
+    least = experiment.min_updates
     if aggregation.on_deadline == "abort":
         return "its whole quorum (aggregation.on_deadline = 'abort')"
     if least == aggregation.min_updates:

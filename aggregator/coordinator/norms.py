@@ -28,7 +28,8 @@ from fluffle.schemas.tensors import Array, is_float, spec
 LIMIT = 1e30
 #: The median covers the updates of the last ``VERSIONS`` versions. The limit uses the median only
 #: if these versions have at least ``ENOUGH`` updates.
-VERSIONS, ENOUGH = 20, 10
+VERSIONS = 20
+ENOUGH = 10
 #: With fewer updates, the limit for a group is this factor times (the model's length + the square
 #: root of the group's number of values).
 _AT_FIRST = 1e6
@@ -189,7 +190,8 @@ class Recent:
 
     def most_examples(self) -> float:
         """Returns the largest number of training examples that an update may report."""
-        most, factor = float(self._table.max_examples), self._table.examples_factor
+        most = float(self._table.max_examples)
+        factor = self._table.examples_factor
         if factor and _EXAMPLES not in self._limits:
             median = self._median(_EXAMPLES)
             self._limits[_EXAMPLES] = most if median is None else min(most, factor * median)
@@ -212,7 +214,8 @@ class Recent:
     def _limit(self, group: str, tensors: Tensors, model: Tensors) -> float:
         if group not in self._limits:
             size = sum(a.size for k, a in tensors.items() if k.startswith(f"{group}/"))
-            scale, median = self._length(model) + sqrt(size), self._median(group)
+            scale = self._length(model) + sqrt(size)
+            median = self._median(group)
             self._limits[group] = (
                 _AT_FIRST * scale
                 if median is None

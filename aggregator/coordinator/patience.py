@@ -23,7 +23,9 @@ from collections import deque
 from fluffle.schemas.participation import LONGEST_TURN_S
 
 LEAST_S = 10.0
-ENOUGH, WINDOW, FACTOR = 5, 100, 3.0
+ENOUGH = 5
+WINDOW = 100
+FACTOR = 3.0
 #: The number of overdue turns that the aggregator remembers, because their answers may still
 #: arrive.
 _REMEMBERED = 4096

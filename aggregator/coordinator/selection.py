@@ -114,7 +114,8 @@ class Selector:
         arrival = self._arrival
         absent: Container[str] = ()
         if together and self._absent is not None:
-            arrival, absent = None, self._absent(now)
+            arrival = None
+            absent = self._absent(now)
 
         def may(client: str) -> bool:
             return (

@@ -38,16 +38,17 @@ class Stopping:
         """Returns the reason why this evaluation ends the run. Returns None if the run
         continues.
         """
-        target, accuracy = self._table.target_accuracy, decisive(metrics).get("accuracy", 0.0)
-        on = "validation " * (decisive(metrics) is not metrics)
+        target = self._table.target_accuracy
+        accuracy = decisive(metrics).get("accuracy", 0.0)
+        prefix = "" if decisive(metrics) is metrics else "validation "
         self._wait(version, metrics)
         if target is not None and accuracy >= target:
-            return f"{on}accuracy {accuracy:.4f} was reached"
+            return f"{prefix}accuracy {accuracy:.4f} was reached"
         patience = self._table.patience
         if patience is not None and self._waited >= patience and self._best is not None:
             what = "accuracy" if "accuracy" in decisive(metrics) else "loss"
             return (
-                f"{on}{what} was not better than {abs(self._best):.4g} in {self._waited} "
+                f"{prefix}{what} was not better than {abs(self._best):.4g} in {self._waited} "
                 "evaluations in a row"
             )
         return None
@@ -83,6 +84,7 @@ class Stopping:
             return
         self._newest = version
         if self._best is None or score > self._best + self._table.min_delta:
-            self._best, self._waited = score, 0
+            self._best = score
+            self._waited = 0
         else:
             self._waited += 1

@@ -12,7 +12,8 @@ from fluffle.schemas import Experiment
 #: The first number is the time for which a finished run waits for its last evaluation. The second
 #: number is the interval at which the run publishes the last version again, for an evaluator that
 #: has just returned.
-FINAL_WAIT_S, FINAL_AGAIN_S = 60.0, 5.0
+FINAL_WAIT_S = 60.0
+FINAL_AGAIN_S = 5.0
 
 _NEVER = float("inf")
 

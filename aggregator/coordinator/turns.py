@@ -283,7 +283,8 @@ class Turns:
     def _issue_cohort(self, version: int, now: float) -> list[Assignment]:
         if self._sampling_key is not None:
             return self._issue_sampled(self._sampling_key, version, now)
-        wanted, issued = self._concurrency, []
+        wanted = self._concurrency
+        issued = []
         if self.next == self.first:
             for client in self._selector.choose(
                 self.first, version, wanted, now, taken=(), in_buffer=set(), together=True
@@ -311,7 +312,8 @@ class Turns:
         if self._sampled == version:
             return []
         self._sampled = version
-        issued, rate = [], self._experiment.participation.sampling_rate
+        issued = []
+        rate = self._experiment.participation.sampling_rate
         for client in sample_cohort(key, version, self._experiment.task.clients, rate):
             if self._cohort.setdefault(client, False):
                 self.next += 1  # the client answered this turn before the restart

@@ -71,12 +71,14 @@ class Archive:
                     sync(self._file.fileno())
         if self._size > SEGMENT_BYTES:
             self.close()
-        places, self._places = self._places, {}
+        places = self._places
+        self._places = {}
         return places
 
     def close(self) -> None:
         """Close the open file. A second call does no harm."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             with suppress(OSError):  # write and sync have reported a full disk already
                 file.close()

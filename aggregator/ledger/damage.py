@@ -53,12 +53,19 @@ def _list(text: str) -> None:
 #: Keys of ``meta``, each with a function that reads its value. The first dict has the keys that
 #: every run has. The second dict has the keys that are set during the run.
 _BEGUN: Mapping[str, Callable[[str], object]] = {
-    **{"run_id": str, "run_started": int, "epoch": int, "status": str},
+    "run_id": str,
+    "run_started": int,
+    "epoch": int,
+    "status": str,
     "experiment": Experiment.stored,
 }
 _LATER: Mapping[str, Callable[[str], object]] = {
-    **{"turn": int, "elapsed_s": float, "duplicates": int, "buffer_file": str},
-    **{"arithmetic": _list, "best": _best},
+    "turn": int,
+    "elapsed_s": float,
+    "duplicates": int,
+    "buffer_file": str,
+    "arithmetic": _list,
+    "best": _best,
 }
 
 

@@ -70,7 +70,8 @@ def is_fine(experiment: Experiment) -> bool:
     """Returns whether secure aggregation rounds values so finely that the rounding does not weaken
     the noise's protection.
     """
-    table, found = experiment.secure_aggregation, clipped_and_noisy(experiment)
+    table = experiment.secure_aggregation
+    found = clipped_and_noisy(experiment)
     assert table is not None
     assert found is not None
     return found[1] * run_scale(experiment) >= FINEST * table.max_weight
@@ -83,7 +84,8 @@ def multipliers(ledger: LedgerReader, experiment: Experiment) -> list[float]:
     The multiplier belongs to the client with the weakest protection. Before the first counted
     update, the multiplier is infinite.
     """
-    found, strategy = clipped_and_noisy(experiment), make_strategy(experiment)
+    found = clipped_and_noisy(experiment)
+    strategy = make_strategy(experiment)
     assert found is not None
     assert isinstance(strategy, Masked)
     norm, std = found

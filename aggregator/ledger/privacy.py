@@ -203,7 +203,8 @@ def epsilons(ledger: LedgerReader) -> list[tuple[int, float]]:
     Raises: UserError if dp-accounting is not installed.
     """
     experiment = ledger.experiment
-    table, delta = experiment.privacy, _delta_of(experiment)
+    table = experiment.privacy
+    delta = _delta_of(experiment)
     if delta is None or (table is None and not distributed.is_fine(experiment)):
         return []
     if table is None:
@@ -233,19 +234,22 @@ def _sampled(experiment: Experiment, versions: int) -> list[tuple[int, float]]:
     """Returns the epsilons with Poisson sampling: all clients have the same chance in each
     version.
     """
-    table, accounting = experiment.privacy, require_accounting()
+    table = experiment.privacy
+    accounting = require_accounting()
     assert table is not None
     event = accounting.PoissonSampledDpEvent(
         experiment.participation.sampling_rate, accounting.GaussianDpEvent(table.noise_multiplier)
     )
-    accountant, log = accounting.rdp.RdpAccountant(), logging.getLogger("absl")
+    accountant = accounting.rdp.RdpAccountant()
+    log = logging.getLogger("absl")
     level = log.level
     log.setLevel(logging.ERROR)  # dp-accounting warns for each Rényi order that it leaves out
     try:
         accountant.compose(event)
     finally:
         log.setLevel(level)
-    orders, of_one = np.array(accountant.orders), np.array(accountant.rdp)
+    orders = np.array(accountant.orders)
+    of_one = np.array(accountant.rdp)
     epsilons = (
         accounting.rdp.compute_epsilon(orders, of_one * version, table.delta)[0]
         for version in range(1, versions + 1)

@@ -12,7 +12,8 @@ from fluffle.schemas import Evaluation
 #: weights of versions whose evaluation may still arrive. The first number limits how many weights
 #: files are kept for evaluations. The second number limits how many versions are searched for these
 #: files.
-MAY_BE_BEST, _LOOK_BACK = 8, 1000
+MAY_BE_BEST = 8
+_LOOK_BACK = 1000
 
 
 def needed_files(ledger: LedgerReader, keep: int, every_updates: int, replays: bool) -> set[str]:
@@ -34,7 +35,8 @@ def new_best(ledger: LedgerReader, evaluation: Evaluation) -> str | None:
     """If this evaluation is the best so far and the version's weights still exist, returns the
     record of the new best version. Otherwise, returns None.
     """
-    score, best = score_of(evaluation.metrics), ledger.meta.get("best")
+    score = score_of(evaluation.metrics)
+    best = ledger.meta.get("best")
     if score is None or (best is not None and score <= json.loads(best)[2]):
         return None
     rows = ledger.query("SELECT file FROM versions WHERE version = ?", evaluation.version)

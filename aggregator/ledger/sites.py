@@ -46,7 +46,9 @@ def sites(ledger: LedgerReader) -> list[Site]:
         " WHERE u.client GLOB '*[^0-9]*' GROUP BY 1"
     ):
         if (site := found.get(name)) is not None:
-            site.counted, site.others, site.version = counted, others, base
+            site.counted = counted
+            site.others = others
+            site.version = base
             _seen(site, made_at)
     for name, times, at in ledger.query(
         "SELECT client, TOTAL(times), MAX(at) FROM failures GROUP BY 1"

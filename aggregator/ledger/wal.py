@@ -22,7 +22,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-_HEADER, _FRAME_HEADER = 32, 24
+_HEADER = 32
+_FRAME_HEADER = 24
 #: The first four bytes of a log. The last bit of these bytes tells the byte order of the numbers
 #: from which the checksums are computed.
 _MAGIC = 0x377F0682
@@ -65,7 +66,8 @@ def _examine(log: bytes) -> LogState:
     magic, _, size, _, *salts = struct.unpack(">6I", log[:24])
     order = ">u4" if magic & 1 else "<u4"
     known = magic & ~1 == _MAGIC and size >= 512 and size & (size - 1) == 0
-    head, sums = np.frombuffer(log, order, 6), np.frombuffer(log, ">u4", 2, 24)
+    head = np.frombuffer(log, order, 6)
+    sums = np.frombuffer(log, ">u4", 2, 24)
     if not known or (_sums(head[None], np.zeros((1, 2), np.uint32)) != sums).any():
         return LogState("the header of its write-ahead log has changed")
     return _judge(_frames(log, size, salts, order))
@@ -112,8 +114,10 @@ def _factors(pairs: int) -> tuple[NDArray[np.uint32], NDArray[np.uint32]]:
     """Returns the factors by which each word is multiplied in the final checksum, and the factors
     for the initial checksum.
     """
-    step, last = np.array([[1, 1], [1, 2]], np.uint32), np.array([[1, 1], [0, 1]], np.uint32)
-    factors, power = np.empty((pairs, 2, 2), np.uint32), np.eye(2, dtype=np.uint32)
+    step = np.array([[1, 1], [1, 2]], np.uint32)
+    last = np.array([[1, 1], [0, 1]], np.uint32)
+    factors = np.empty((pairs, 2, 2), np.uint32)
+    power = np.eye(2, dtype=np.uint32)
     for pair in reversed(range(pairs)):
         factors[pair] = last @ power
         power = step @ power

@@ -37,7 +37,8 @@ MAX_REJECTIONS = 10_000
 #: How many failures of a sender get their own row in one epoch. The first limit applies to failures
 #: of requested trainings, the second limit to all other failures. Further failures are only
 #: counted, in the client's last row.
-MAX_ASKED, MAX_UNASKED = 10_000, 1000
+MAX_ASKED = 10_000
+MAX_UNASKED = 1000
 #: The largest number of evaluators of one version.
 MAX_EVALUATORS = 8
 
@@ -121,8 +122,14 @@ class Ledger(RunEntry):
             self._db.execute(
                 "INSERT INTO versions VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
                 (
-                    *(made.version, self.epoch, made.closed_by, updates),
-                    *(sha256(), file, time.time(), elapsed_s),
+                    made.version,
+                    self.epoch,
+                    made.closed_by,
+                    updates,
+                    sha256(),
+                    file,
+                    time.time(),
+                    elapsed_s,
                 ),
             )
             self._db.executemany(
@@ -137,7 +144,8 @@ class Ledger(RunEntry):
     def save_buffer(self, saved: SaveBuffer, sizes: Mapping[str, int], elapsed_s: float) -> None:
         """Record a partial checkpoint of the open buffer. Raises: StaleLeader, UserError."""
         self.check_there()
-        version, superseded = self.latest_version(), self.meta.get("buffer_file")
+        version = self.latest_version()
+        superseded = self.meta.get("buffer_file")
         sums = {k: a for k, a in saved.state.items() if k.startswith("buffer/")}
         file = self.store.write("buffer", version, self.epoch, sums) if sums else ""
         places = self._archived()
@@ -177,7 +185,8 @@ class Ledger(RunEntry):
                     rows = self.query(grouped)
                     self._rejections = Counter({(why, who): count for why, who, count in rows})
                 if self._rejections[reason, sender] >= MAX_REJECTIONS:
-                    message_sha256, message_id = f"more:{reason}:{sender}", ""
+                    message_sha256 = f"more:{reason}:{sender}"
+                    message_id = ""
                 else:
                     self._rejections[reason, sender] += 1
             self._db.execute(
@@ -257,8 +266,12 @@ class Ledger(RunEntry):
             self._db.execute(
                 "INSERT OR REPLACE INTO evaluations VALUES (?, ?, ?, ?, ?, ?)",
                 (
-                    *(evaluation.version, evaluation.worker, json.dumps(evaluation.metrics)),
-                    *(evaluation.examples, evaluation.seconds, elapsed_s),
+                    evaluation.version,
+                    evaluation.worker,
+                    json.dumps(evaluation.metrics),
+                    evaluation.examples,
+                    evaluation.seconds,
+                    elapsed_s,
                 ),
             )
             if (best := new_best(self, evaluation)) is not None:

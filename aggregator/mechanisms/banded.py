@@ -42,7 +42,8 @@ class BandedMf:
         # SciPy is a dependency of dp-accounting, which [privacy] needs anyway.
         from scipy.optimize import minimize
 
-        bands, n = min(separation, versions), min(versions, HORIZON)
+        bands = min(separation, versions)
+        n = min(versions, HORIZON)
         start = square_root(bands)
         if bands == 1:
             return [1.0]
@@ -80,7 +81,8 @@ def _loss(c: Floats, n: int) -> tuple[float, Floats]:
     taken = inverse(c, n)
     s = np.cumsum(taken)
     weights = np.arange(n, 0, -1.0)
-    error, length = float(weights @ s**2), float(c @ c)
+    error = float(weights @ s**2)
+    length = float(c @ c)
     # d s / d c_i = -(s * taken) shifted by i
     slope = np.fft.irfft(np.fft.rfft(s, 2 * n) * np.fft.rfft(taken, 2 * n), 2 * n)[:n]
     moved = [-2.0 * float((weights * s)[i:] @ slope[: n - i]) for i in range(1, len(c))]

@@ -44,7 +44,8 @@ def normals(key: bytes, what: str, count: int) -> Floats:
     """
     half = (count + 1) // 2
     uniform = uniforms(key, what, 2 * half)
-    radius, angle = np.sqrt(-2.0 * np.log(uniform[:half])), 2.0 * np.pi * uniform[half:]
+    radius = np.sqrt(-2.0 * np.log(uniform[:half]))
+    angle = 2.0 * np.pi * uniform[half:]
     return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
 
 

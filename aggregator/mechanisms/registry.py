@@ -35,7 +35,8 @@ def column_of(experiment: Experiment, code: Path | None = None) -> tuple[float, 
     """
     table = experiment.privacy
     assert table is not None
-    name, versions = table.mechanism, experiment.experiment.versions
+    name = table.mechanism
+    versions = experiment.experiment.versions
     made = MECHANISM.make(name, table.parameters, code or Path())
     separation = separation_of(experiment)
     found = guarded(f"mechanism {name}", made, lambda: list(made.column(versions, separation)))

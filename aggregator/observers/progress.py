@@ -43,13 +43,15 @@ class Progress(Observer):
             at = f"version {self._coordinator.version} after {self._clock() - self._began:.1f} s"
             log.info(f"{effect.status} at {at}; {self._counted()}")
         elif isinstance(effect, MakeVersion):
-            now, left_out = self._clock(), self._left_out
+            now = self._clock()
+            left_out = self._left_out
             self._left_out += 1
             if now - self._last >= _EVERY_S:
                 more = f" (after {left_out} versions that are not listed)" if left_out else ""
                 how = f"closed by {effect.closed_by}; {self._counted()}"
                 log.info(f"version {effect.version}{more}, {how}")
-                self._last, self._left_out = now, 0
+                self._last = now
+                self._left_out = 0
 
     def _counted(self) -> str:
         """Returns the number of counted updates, and the newest accuracy or loss."""

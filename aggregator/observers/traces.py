@@ -67,7 +67,8 @@ class TurnTraces(Observer):
         """Start a trace for each of these turns. Yields their messages with headers, so that
         workers continue the trace. Publish the messages inside this context.
         """
-        envelopes, publishing = [], []
+        envelopes = []
+        publishing = []
         for one in assignments:
             self._end(one.assignment_id, disposition="asked again")
             span = self._tracing.start(

@@ -20,7 +20,8 @@ from fluffle.broker import Envelope
 from fluffle.schemas.codec import Buffer
 
 #: Types of messages.
-ENTRY, FILE = "ledger-entry", "ledger-file"
+ENTRY = "ledger-entry"
+FILE = "ledger-file"
 #: The size of a part in bytes. Every broker accepts messages of this size.
 PART_BYTES = MIB
 

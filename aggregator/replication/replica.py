@@ -69,8 +69,10 @@ _log = logging.getLogger(__name__)
 #: The leader appends the next copy of its folder after this number of entries or bytes. The limit
 #: in bytes is at least four times the size of the last copy. The log has room for two copies and
 #: the entries between them.
-COPY_ENTRIES, COPY_BYTES = 10_000, 64 * MIB
-LARGEST_COPY, MAX_BETWEEN = LEDGER_MAX_BYTES // 4, LEDGER_MAX_BYTES // 8 * 3
+COPY_ENTRIES = 10_000
+COPY_BYTES = 64 * MIB
+LARGEST_COPY = LEDGER_MAX_BYTES // 4
+MAX_BETWEEN = LEDGER_MAX_BYTES // 8 * 3
 #: How many times a host tries to lead. An attempt can fail, because the earlier leader appends
 #: entries until it notices that another host has replaced it.
 _TRIES = 5
@@ -115,7 +117,9 @@ class Replica:
         self._copy_bytes = 0
         #: The id of the last entry that this host appended; whether this entry was read back;
         #: whether a transaction waits for this entry.
-        self._own, self._is_back, self._in_transaction = "", False, False
+        self._own = ""
+        self._is_back = False
+        self._in_transaction = False
         self._leads = False
         self._failure: Exception | None = None
         self._stop = threading.Event()
@@ -186,7 +190,8 @@ class Replica:
         """Send the changes of a transaction to the other hosts, as ``Replicates`` describes."""
         if not db.changes:
             return
-        before, store = position_of(db), self.store
+        before = position_of(db)
+        store = self.store
         if before is None:
             raise StaleLeader("the run was started in this folder without --replicate")
         entry = replace(
@@ -203,7 +208,8 @@ class Replica:
         if not counts or self._at is None:
             raise StaleLeader("another aggregator leads now")
         set_position(db, self._at)
-        store.written, store.discarded = {}, []
+        store.written = {}
+        store.discarded = []
 
     def tend(self) -> None:
         """If the last complete copy of the folder in the log is old, append a new copy. Call this
@@ -252,7 +258,8 @@ class Replica:
         """Append the files of an entry, then the entry itself, and read the entry back. Returns
         whether the entry is valid.
         """
-        self._own, self._is_back = entry.id, False
+        self._own = entry.id
+        self._is_back = False
         while not self._is_back:
             parts = (file_messages(self._run, entry.id, path, name) for name, path in files.items())
             self._log.append(chain(chain.from_iterable(parts), entry.messages()))
@@ -277,7 +284,8 @@ class Replica:
 
     def _judge(self, entry: Entry, place: int) -> None:
         """Decide whether an entry is valid, and apply it."""
-        at, ours = self._at, entry.id == self._own
+        at = self._at
+        ours = entry.id == self._own
         self._is_back = self._is_back or ours
         follows = at is not None and entry.after == at.id
         if entry.number == 0 or (at is not None and not follows and entry.number <= at.number):
@@ -285,11 +293,14 @@ class Replica:
         if self._leads and not ours:
             raise StaleLeader("another aggregator leads now")
         if not follows and not entry.database:
-            self._at, self._in_step, self._missed = None, False, True
+            self._at = None
+            self._in_step = False
+            self._missed = True
             return
         self._count(entry, at is not None and place <= at.place)
         self._at = Position(entry.number, entry.id, place)
-        self._holds, self._missed = (entry.run, entry.over), False
+        self._holds = (entry.run, entry.over)
+        self._missed = False
         if self._in_transaction:
             return  # the transaction stores its position itself
         if entry.run != self._run:
@@ -309,7 +320,8 @@ class Replica:
         of entries.
         """
         if entry.database:
-            self._since, self._copy_bytes = (0, 0), entry.size
+            self._since = (0, 0)
+            self._copy_bytes = entry.size
         elif begun_anew:
             self._since = None  # the log was deleted or truncated, perhaps with its copy
         elif self._since is not None:

@@ -93,7 +93,8 @@ class Oort(Selection):
         full = len(self._sums) == 2 * window
         if full and sum(self._sums[:window]) > sum(self._sums[window:]):
             self.preferred_s += self.parameters.pacer_step_s
-        least, decayed = self.parameters.exploration_least, self.parameters.exploration_decay
+        least = self.parameters.exploration_least
+        decayed = self.parameters.exploration_decay
         self._epsilon = max(self._epsilon * decayed, min(least, self.parameters.exploration))
 
     def check(self, experiment: Experiment) -> None:

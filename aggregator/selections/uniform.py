@@ -40,7 +40,8 @@ def choose(seed: int, turn: int, clients: int, may: Callable[[str], bool]) -> st
     rng = np.random.default_rng([SALT, seed, turn])
     # Almost no client may be chosen. Visit each client once, from a random start and with a random
     # stride.
-    start, stride = int(rng.integers(clients)), _stride(int(rng.integers(1, clients + 1)), clients)
+    start = int(rng.integers(clients))
+    stride = _stride(int(rng.integers(1, clients + 1)), clients)
     for i in range(clients):
         name = str((start + i * stride) % clients)
         if may(name):

@@ -43,7 +43,9 @@ from fluffle.base.sizes import MB, human_bytes
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
 from fluffle.schemas.table import MayChange, Positive
 
-_MEAN, _CACHE, _NEW = "server/h/", "cache/", "buffer/new_"
+_MEAN = "server/h/"
+_CACHE = "cache/"
+_NEW = "buffer/new_"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +79,8 @@ class Ca2fl(Optimized):
 
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Add the update to the buffer: sum += s(tau) (Delta_i - h_i)"""
-        s, entry = self.s(staleness), entry_of(update.client)
+        s = self.s(staleness)
+        entry = entry_of(update.client)
         state = add_to_buffer(state, s, update.tensors)
         for key, delta in update.tensors.items():
             if not is_non_trainable(key):

@@ -66,7 +66,8 @@ def together(deltas: Tensors, norm: float, length: float) -> Tensors:
 
 def by_tensor(deltas: Tensors, norm: float) -> Tensors:
     """Shorten each of the m tensors separately to the length C / sqrt(m)."""
-    share, found = norm / math.sqrt(len(deltas)), Tensors()
+    share = norm / math.sqrt(len(deltas))
+    found = Tensors()
     for key, array in deltas.items():
         found |= together({key: array}, share, math.sqrt(squared_norm(array)))
     return found

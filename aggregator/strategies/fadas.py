@@ -43,7 +43,8 @@ class Fadas(Optimized):
 
     def step(self, state: State) -> State:
         """Make the next version: x <- AMSGrad(x, sum / M)"""
-        optimizer, stalest = self.optimizer, buffered(state, "stalest")
+        optimizer = self.optimizer
+        stalest = buffered(state, "stalest")
         if self.delay_threshold is not None and stalest > self.delay_threshold:
             optimizer = replace(optimizer, learning_rate=min(optimizer.learning_rate, 1 / stalest))
         return mean_step(state, optimizer, buffered(state, "updates"))
@@ -69,5 +70,7 @@ class FadasParameters(Parameters):
 
     def make(self, experiment: Experiment) -> Fadas:
         """Make FADAS. With a threshold, make the paper's delay-adaptive variant."""
-        eta, beta_1, beta_2 = self.server_learning_rate, self.server_beta_1, self.server_beta_2
+        eta = self.server_learning_rate
+        beta_1 = self.server_beta_1
+        beta_2 = self.server_beta_2
         return Fadas(Amsgrad(eta, beta_1, beta_2, self.epsilon), self.delay_threshold)

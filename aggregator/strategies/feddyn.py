@@ -67,7 +67,8 @@ class FedDyn:
 
     def step(self, state: State) -> State:
         """Make the next version: h <- h - alpha / N sum;  theta <- theta + sum / |P| - h / alpha"""
-        p, following_h = buffered(state, "updates"), dict[str, Sum]()
+        p = buffered(state, "updates")
+        following_h = dict[str, Sum]()
 
         def formula(key: str, theta: Sum, total: Sum) -> Sum:
             if is_non_trainable(key):

@@ -128,7 +128,9 @@ class _AdaptiveParameters(WeightedParameters):
     def make(self, experiment: Experiment) -> FedOpt:
         """Make FedOpt with Adam or Yogi."""
         second_moment = adam if self.strategy == "fedadam" else yogi
-        eta, beta_1, beta_2 = self.server_learning_rate, self.server_beta_1, self.server_beta_2
+        eta = self.server_learning_rate
+        beta_1 = self.server_beta_1
+        beta_2 = self.server_beta_2
         optimizer = Adaptive(second_moment, eta, beta_1, beta_2, self.server_tau)
         return FedOpt(optimizer, self.weighting, self.s)
 

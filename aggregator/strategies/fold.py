@@ -49,7 +49,8 @@ def add_all_scaled(total: Sum, rows: Sequence[tuple[float, Array]]) -> None:
     sources: list[tuple[float, NDArray[Any]]] = [(w, values.reshape(-1)) for w, values in rows]
     scratch = np.empty(min(_FOLDED, flat.size))
     for part in blocks(flat.size, _FOLDED):
-        product, sums = scratch[: part.stop - part.start], flat[part]
+        product = scratch[: part.stop - part.start]
+        sums = flat[part]
         for weight, source in sources:
             np.copyto(product, source[part])  # faster than a product with a conversion
             if weight != 1:

@@ -47,7 +47,8 @@ def _modules() -> list[str]:
 
 @cache
 def _declared(name: str) -> Mapping[str, type[Parameters]]:
-    module, found = import_module(f"{strategies.__name__}.{name}"), {}
+    module = import_module(f"{strategies.__name__}.{name}")
+    found = {}
     for made in vars(module).values():
         if inspect.isclass(made) and issubclass(made, Parameters):
             kind = made.model_fields["strategy"].annotation

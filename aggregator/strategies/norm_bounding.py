@@ -35,7 +35,8 @@ class NormBounding(Optimized):
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Add the update to the buffer: sum += s(tau) Delta / max(1, |Delta| / M)"""
         deltas = {k: array for k, array in update.tensors.items() if not is_non_trainable(k)}
-        norm, s = length_of(deltas), self.s(staleness)
+        norm = length_of(deltas)
+        s = self.s(staleness)
         return add_to_buffer(state, s / max(1.0, norm / self.bound), update.tensors, value_weight=s)
 
 

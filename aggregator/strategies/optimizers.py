@@ -176,8 +176,10 @@ class OptimizerParameters(StalenessParameters):
     @property
     def optimizer(self) -> ServerOptimizer:
         """The optimizer with these parameters."""
-        eta, beta_1 = self.server_learning_rate, self.server_beta_1
-        beta_2, tau = self.server_beta_2, self.server_tau
+        eta = self.server_learning_rate
+        beta_1 = self.server_beta_1
+        beta_2 = self.server_beta_2
+        tau = self.server_tau
         if self.server_optimizer == "sgd":
             return Sgd(eta or 1.0)
         if self.server_optimizer == "adagrad":

@@ -27,7 +27,8 @@ def keep_update(state: State, update: ClientUpdate, weight: float) -> State:
     """
     count(state, "updates", 1)
     number = int(buffered(state, "updates")) - 1
-    tensors, size = len(update.tensors) + 1, sum(a.nbytes + 8 for a in update.tensors.values())
+    tensors = len(update.tensors) + 1
+    size = sum(a.nbytes + 8 for a in update.tensors.values())
     if (number + 2) * tensors > MAX_STORED_TENSORS or (number + 2) * size > MAX_DATA_BYTES:
         raise UserError(
             "This strategy stores every update of the buffer, but a checkpoint can contain only "

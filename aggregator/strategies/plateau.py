@@ -55,16 +55,19 @@ class Plateau(Wrapper):
         if score is None:
             return state
         if not seen or score > best:
-            best, waited = score, 0.0
+            best = score
+            waited = 0.0
         else:
             waited += 1
         if waited >= self.patience:
-            f, waited = f * self.factor, 0.0
+            f = f * self.factor
+            waited = 0.0
         return {**state, _STATE: np.array([f, best, waited, 1.0])}
 
     def step(self, state: State) -> State:
         """Make the next version: x <- x + f (step(x) - x)"""
-        before, kept = model_of(state), state[_STATE]
+        before = model_of(state)
+        kept = state[_STATE]
         following = {**self.inner.step(state), _STATE: kept}
         f = float(kept[0])
         for key, x in before.items():

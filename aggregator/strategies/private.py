@@ -98,7 +98,9 @@ class Private(Wrapper):
 
     def step(self, state: State) -> State:
         """Add noise to the buffer's sums, then let the wrapped strategy make the next version."""
-        number, blurred, kept = int(state[_STEPS]), self._complete(state), State()
+        number = int(state[_STEPS])
+        blurred = self._complete(state)
+        kept = State()
         z = self.noise_multiplier
         if self.adaptive is not None:  # the clipping bits also reveal something about the data
             z = self.adaptive.noise_of_sums(z)

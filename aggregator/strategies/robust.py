@@ -50,4 +50,5 @@ class RobustParameters(OptimizerParameters):
     def needs(self, quorum: int) -> str:
         """Returns the part of a message that says why the quorum must be at least this large."""
         f = self.bad(quorum)
-        return f"to withstand {f} bad one{'s' * (f != 1)} (aggregation.byzantine_updates = {f})"
+        noun = "one" if f == 1 else "ones"
+        return f"to withstand {f} bad {noun} (aggregation.byzantine_updates = {f})"

@@ -37,7 +37,8 @@ from fluffle.schemas.algorithms import Asks
 from fluffle.schemas.table import NoEffect, Positive
 from fluffle.schemas.tensors import named
 
-_C, _SUM = "server/control", "buffer/control"
+_C = "server/control"
+_SUM = "buffer/control"
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,9 @@ from fluffle.schemas.tensors import Array
 
 #: The number of values in the scratch memory for all rows together (1 MiB of float32), and the
 #: smallest and the largest length of a row.
-_SCRATCH, _SHORTEST, _LONGEST = 2**18, 2**12, 2**14
+_SCRATCH = 2**18
+_SHORTEST = 2**12
+_LONGEST = 2**14
 
 
 def block_length(rows: int) -> int:
@@ -53,11 +55,13 @@ class Sorter:
             line[...] = row
         spare = lines.pop()
         for a, b, low, high in self._network:
-            first, second = lines[a], lines[b]
+            first = lines[a]
+            second = lines[b]
             if low and high:
                 np.minimum(first, second, out=spare)
                 np.maximum(first, second, out=second)
-                lines[a], spare = spare, first
+                lines[a] = spare
+                spare = first
             elif low:
                 np.minimum(first, second, out=first)
             else:
@@ -70,7 +74,8 @@ def _pruned(rows: int, wanted: frozenset[int]) -> tuple[tuple[int, int, bool, bo
     """Returns the comparators that are needed: their rows ``a`` and ``b``, and two flags. The flags
     say whether the minimum (in row ``a``) and the maximum (in row ``b``) are needed.
     """
-    live, kept = set(wanted), []
+    live = set(wanted)
+    kept = []
     for a, b in reversed(list(_odd_even_merge_sort(rows))):
         if a in live or b in live:
             kept.append((a, b, a in live, b in live))

@@ -225,7 +225,8 @@ def clients_keep_their_distance(ledger: LedgerReader, experiment: Experiment) ->
     """
     if experiment.participation.selection != "min-separation":
         return
-    least, last = separation_of(experiment), dict[str, int]()
+    least = separation_of(experiment)
+    last = dict[str, int]()
     rows = ledger.query(
         "SELECT client, version FROM updates WHERE version > 0 ORDER BY version, position"
     )

@@ -62,7 +62,8 @@ def kept_updates_are_there(ledger: LedgerReader, experiment: Experiment) -> Iter
             f"SELECT update_id FROM {one} WHERE update_id NOT IN (SELECT update_id FROM {other})"
         ):
             yield f"update {update_id} {wrong}"
-    before, end = "", 0
+    before = ""
+    end = 0
     for update_id, segment, start, size in ledger.query(
         "SELECT update_id, segment, start, bytes FROM kept ORDER BY segment, start"
     ):
@@ -71,7 +72,8 @@ def kept_updates_are_there(ledger: LedgerReader, experiment: Experiment) -> Iter
                 f"the archived update {update_id} overlaps another update in {segment} at byte "
                 f"{start}"
             )
-        before, end = segment, start + size
+        before = segment
+        end = start + size
     for segment, end in ledger.query(
         "SELECT segment, MAX(start + bytes) FROM kept GROUP BY segment"
     ):

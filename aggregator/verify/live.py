@@ -27,7 +27,8 @@ def wrong_at_broker(ledger: LedgerReader, view: FederationView) -> Iterator[str]
     model = _model_of_this_run(ledger, view)
     if model is None:
         return
-    latest, meta = ledger.latest_version(), ledger.meta
+    latest = ledger.latest_version()
+    meta = ledger.meta
     if model.run.epoch > int(meta["epoch"]):
         yield (
             f"version {model.version} was published in the leader's epoch {model.run.epoch}, but "
@@ -95,11 +96,10 @@ def seen_at_broker(ledger: LedgerReader, view: FederationView) -> Iterator[str]:
         in_parts = _is_in_parts(view)
         known = model.tensors or in_parts
         what = f"version {model.version}" if known else "a request for the weights of version 0"
-        unread = " (the model was sent in parts, and its weights were not read)" * in_parts
-        yield (
-            f"the newest model on the broker is {what} of the leader's epoch {model.run.epoch}"
-            f"{unread}"
-        )
+        note = f"the newest model on the broker is {what} of the leader's epoch {model.run.epoch}"
+        if in_parts:
+            note += " (the model was sent in parts, and its weights were not read)"
+        yield note
     elif view.newest is not None:
         yield f"the newest model on the broker belongs to another run ({view.newest.message_id})"
     elif not any(one.startswith("the newest model") for one in view.unseen):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.spec import Basic, BasicProperties
@@ -132,13 +133,18 @@ def _newest(session: Session, stream: str, view: FederationView) -> Envelope | N
     return newest.envelope
 
 
+class _StreamEnd(NamedTuple):
+    #: Why the broker did not let the stream be read.
+    refusal: str | None
+    length: int
+    #: Whether new messages keep arriving.
+    keeps_growing: bool
+
+
 def _read_end(
     session: Session, stream: str, see: Callable[[BasicProperties, bytes], object]
-) -> tuple[str | None, int, bool]:
-    """Read the last messages of a stream. After this call, the session can ask nothing more.
-
-    Returns the broker's refusal, the stream's length, and whether new messages keep arriving.
-    """
+) -> _StreamEnd:
+    """Read the last messages of a stream. After this call, the session can ask nothing more."""
     waiting = 0
     keeps_growing = False
 
@@ -163,4 +169,4 @@ def _read_end(
             session.connection.process_data_events(time_limit=left_s)
 
     refusal = _ask(session, read, last=True)
-    return refusal, waiting, keeps_growing
+    return _StreamEnd(refusal, waiting, keeps_growing)

@@ -21,7 +21,10 @@ from pydantic import Field
 from fluffle.schemas.tensors import Spec, Tensors
 from fluffle.schemas.transforms.base import Draws, Floats, OwnStep
 
-VALUES, INDICES, SEED, MEMORY = "sparse/values", "sparse/indices", "sparse/seed", "memory/0"
+VALUES = "sparse/values"
+INDICES = "sparse/indices"
+SEED = "sparse/seed"
+MEMORY = "memory/0"
 
 
 class Sparsify(OwnStep):
@@ -83,7 +86,8 @@ class Sparsify(OwnStep):
             at = _drawn(int(tensors[SEED][0]), d, self._kept(d))
         v = np.zeros(d, np.float32)
         v[at] = tensors[VALUES]
-        restored, start = {}, 0
+        restored = {}
+        start = 0
         for name, (dtype, shape) in before.items():
             if not _is_trainable(name):
                 restored[name] = tensors[name]

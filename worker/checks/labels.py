@@ -58,7 +58,8 @@ def check_arrays(part: str, examples: Examples) -> None:
 
 def check_outputs(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
     """Check that each output with a loss has a target. Raises: UserError."""
-    outputs, targets = getattr(model, "outputs", None) or (), len([*named_leaves(examples.y, "y")])
+    outputs = getattr(model, "outputs", None) or ()
+    targets = len([*named_leaves(examples.y, "y")])
     if len(outputs) > 1 and targets not in (len(outputs), _losses(loss_of(task, model))):
         raise UserError(
             f"{part}(): the model has {len(outputs)} outputs, but y has {targets}. Return one "
@@ -124,7 +125,8 @@ def check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) 
         for start, tokens in pieces(examples.x):
             wrong = np.argwhere(~((tokens >= 0) & (tokens < layer.input_dim)))
             if len(wrong):
-                place, token = int(wrong[0][0]), tokens[tuple(wrong[0])]
+                place = int(wrong[0][0])
+                token = tokens[tuple(wrong[0])]
                 found = example_with(task, part, start + place, f"the number {token}")
                 raise UserError(
                     f"{found}, but the layer {layer.name} takes numbers from 0 to "
@@ -135,10 +137,13 @@ def check_tokens(task: Task, part: str, examples: Examples, model: keras.Model) 
 
 def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) -> None:
     """Check that the loss accepts the labels. Raises: UserError."""
-    loss, shape = loss_of(task, model), getattr(model, "output_shape", None)
+    loss = loss_of(task, model)
+    shape = getattr(model, "output_shape", None)
     if is_structured(examples.y) or not isinstance(shape, tuple):
         return
-    kind, classes, y = kind_of(loss), shape[-1], np.asarray(examples.y)
+    kind = kind_of(loss)
+    classes = shape[-1]
+    y = np.asarray(examples.y)
     if not isinstance(classes, int) or y.dtype.kind not in "iuf":
         return
     if kind.startswith("binary_"):
@@ -171,11 +176,14 @@ def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) 
     elif is_of_numbers(kind) and y.ndim in (len(shape) - 1, len(shape)):
         numbers = y.shape[-1] if y.ndim == len(shape) else 1
         if numbers != classes:  # Keras would compare each output with each number
+            remedy = f"Give the layer units={numbers}"
+            if numbers == 1 and not (y % 1).any():
+                remedy += (
+                    ', or set loss = "sparse_categorical_crossentropy" if y has class numbers.'
+                )
             raise UserError(
                 f"{part}(): each example has a target of size {numbers}, but the last layer has an "
-                f"output of size {classes}. Give the layer units={numbers}"
-                + ', or set loss = "sparse_categorical_crossentropy" if y has class numbers.'
-                * (numbers == 1 and not (y % 1).any())
+                f"output of size {classes}. {remedy}"
             )
 
 

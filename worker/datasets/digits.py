@@ -44,7 +44,8 @@ def read_csv(packed: bytes) -> Arrays:
     """Read a compressed CSV file: each row has 64 pixels and the digit."""
     text = gzip.decompress(packed).decode()
     rows = np.loadtxt(io.StringIO(text), delimiter=",", ndmin=2).astype(np.uint8)
-    x, y = rows[:, :64].reshape(-1, 8, 8), rows[:, -1]
+    x = rows[:, :64].reshape(-1, 8, 8)
+    y = rows[:, -1]
     return {"x_train": x[:TRAIN], "y_train": y[:TRAIN], "x_test": x[TRAIN:], "y_test": y[TRAIN:]}
 
 

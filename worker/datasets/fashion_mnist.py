@@ -59,8 +59,16 @@ FASHION_MNIST = Recipe(
         Source(f"Debian package {DEBIAN_PACKAGE}", from_debian),
     ),
     classes=(
-        *("T-shirt/top", "trouser", "pullover", "dress", "coat"),
-        *("sandal", "shirt", "sneaker", "bag", "ankle boot"),
+        "T-shirt/top",
+        "trouser",
+        "pullover",
+        "dress",
+        "coat",
+        "sandal",
+        "shirt",
+        "sneaker",
+        "bag",
+        "ankle boot",
     ),
     opens=read_folder,
 )

@@ -31,8 +31,16 @@ def reading(what: object) -> Iterator[None]:
     try:
         yield
     except (
-        *(OSError, ValueError, LookupError, TypeError, AttributeError, EOFError, zlib.error),
-        *(pickle.UnpicklingError, tarfile.TarError, zipfile.BadZipFile),
+        OSError,
+        ValueError,
+        LookupError,
+        TypeError,
+        AttributeError,
+        EOFError,
+        zlib.error,
+        pickle.UnpicklingError,
+        tarfile.TarError,
+        zipfile.BadZipFile,
     ) as error:
         raise Unavailable(f"cannot read {what} ({error})") from None
 

@@ -65,12 +65,18 @@ def generate(
     v = rng.normal(B[:, None], 1, (devices, DIMENSION))
     deviation = np.arange(1, DIMENSION + 1) ** (-1.2 / 2)
     one = rng.normal(0, 1, (DIMENSION, CLASSES)), rng.normal(0, 1, CLASSES)
-    x_train, y_train, x_test, y_test = [], [], [], []
+    x_train = []
+    y_train = []
+    x_test = []
+    y_test = []
     for k, size in enumerate(sizes):
         if iid:
-            (W, b), mean = one, np.zeros(DIMENSION)
+            (W, b) = one
+            mean = np.zeros(DIMENSION)
         else:
-            W, b, mean = rng.normal(u[k], 1, one[0].shape), rng.normal(u[k], 1, CLASSES), v[k]
+            W = rng.normal(u[k], 1, one[0].shape)
+            b = rng.normal(u[k], 1, CLASSES)
+            mean = v[k]
         x = rng.normal(mean, deviation, (size, DIMENSION))
         # No softmax is needed: the class with the largest input also has the largest softmax.
         y = np.argmax(x @ W + b, axis=1).astype(np.uint8)

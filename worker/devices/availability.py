@@ -7,6 +7,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache
+from typing import NamedTuple
 
 import numpy as np
 
@@ -69,6 +70,14 @@ def _diurnal(seed: int, period_s: float, available: float) -> NextStart:
     return start
 
 
+class _Changes(NamedTuple):
+    """When a client's periods begin, as far as they are drawn."""
+
+    times: list[float]
+    first_is_on: bool
+    rng: np.random.Generator
+
+
 def _on_off(seed: int, on_s: float, off_s: float) -> NextStart:
     """Returns the function for clients that are alternately available and away. Each period has an
     exponentially distributed length. So the availability is a two-state Markov chain, which is
@@ -76,9 +85,10 @@ def _on_off(seed: int, on_s: float, off_s: float) -> NextStart:
     """
 
     @cache
-    def changes(client: int) -> tuple[list[float], bool, np.random.Generator]:
+    def changes(client: int) -> _Changes:
         rng = generator("on_off", seed, client)
-        return [0.0], bool(rng.random() < on_s / (on_s + off_s)), rng
+        first_is_on = bool(rng.random() < on_s / (on_s + off_s))
+        return _Changes([0.0], first_is_on, rng)
 
     def start(client: str, now: float) -> float:
         times, first_is_on, rng = changes(int(client))

@@ -112,7 +112,8 @@ class Devices:
         """
         if not self._table.delay:
             return 0.0
-        mean, shape = self._table.delay_s or 0.0, self._table.delay_shape
+        mean = self._table.delay_s or 0.0
+        shape = self._table.delay_shape
         rng = generator("delay", self._plan.seed, *key)
         match self._table.delay:
             case "constant":
@@ -152,7 +153,8 @@ class Devices:
         The choice is random. If ``exact_of`` is n, exactly this share of each block of n turns is
         chosen. Turn 0 belongs to no block, and is chosen with the probability ``share``.
         """
-        by_chance, together = rng.random() < share, self._table.exact_of
+        by_chance = rng.random() < share
+        together = self._table.exact_of
         if together is None or turn < 1:
             return by_chance
         block, place = divmod(turn - 1, together)

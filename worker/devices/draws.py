@@ -9,8 +9,16 @@ import numpy as np
 #: The purposes of random numbers. The generator's seed contains the purpose's place in this list.
 #: So the random numbers of different purposes are independent.
 _PURPOSES = (
-    *("delay", "dropout", "epochs", "phase", "slot"),
-    *("on_off", "hardware", "byzantine", "pause", "exact"),
+    "delay",
+    "dropout",
+    "epochs",
+    "phase",
+    "slot",
+    "on_off",
+    "hardware",
+    "byzantine",
+    "pause",
+    "exact",
 )
 
 

@@ -16,16 +16,55 @@ from fluffle.schemas import UserError
 
 #: Texts that programs write for a missing value.
 _MISSING = {
-    *("", "NA", "na", "N/A", "n/a", "n.a.", "N.A.", "k.A.", "NaN", "nan", "NAN", "-nan", "<NA>"),
-    *("null", "NULL", "(null)", "[NULL]", "\\N", "NaT", "(blank)", "(leer)", "None"),
-    *("?", "-", "--", "---", "–", "—", ".", "..", "..."),
+    "",
+    "NA",
+    "na",
+    "N/A",
+    "n/a",
+    "n.a.",
+    "N.A.",
+    "k.A.",
+    "NaN",
+    "nan",
+    "NAN",
+    "-nan",
+    "<NA>",
+    "null",
+    "NULL",
+    "(null)",
+    "[NULL]",
+    "\\N",
+    "NaT",
+    "(blank)",
+    "(leer)",
+    "None",
+    "?",
+    "-",
+    "--",
+    "---",
+    "–",
+    "—",
+    ".",
+    "..",
+    "...",
 }
 #: Errors of spreadsheets in any language, such as #DIV/0! and #WERT!.
 _ERROR = re.compile(r"#\S+[!?]|#N/?[ABDV]|#GETTING_DATA", re.IGNORECASE)
 #: Words that can mean a missing value, but can also be the name of a class.
 _UNKNOWN = {
-    *("unknown", "missing", "not known", "not available", "no answer", "don't know", "unbekannt"),
-    *("keine angabe", "inconnu", "non renseigné", "desconocido", "sconosciuto", "onbekend"),
+    "unknown",
+    "missing",
+    "not known",
+    "not available",
+    "no answer",
+    "don't know",
+    "unbekannt",
+    "keine angabe",
+    "inconnu",
+    "non renseigné",
+    "desconocido",
+    "sconosciuto",
+    "onbekend",
 }
 #: Words that mean yes, and words that mean no.
 _TRUTHS = (

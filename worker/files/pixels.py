@@ -20,8 +20,28 @@ from fluffle.worker.files.understood import some
 _USUAL = (".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".apng", ".mpo")
 #: The endings of other pictures. Pillow cannot read all of them.
 _SPECIAL = (
-    *(".tif", ".tiff", ".dib", ".avif", ".heic", ".heif", ".hif", ".jp2", ".j2k", ".jpx", ".pbm"),
-    *(".pcx", ".pgm", ".pnm", ".ppm", ".psd", ".qoi", ".svg", ".tga", ".dcm", ".dng", ".cr2"),
+    ".tif",
+    ".tiff",
+    ".dib",
+    ".avif",
+    ".heic",
+    ".heif",
+    ".hif",
+    ".jp2",
+    ".j2k",
+    ".jpx",
+    ".pbm",
+    ".pcx",
+    ".pgm",
+    ".pnm",
+    ".ppm",
+    ".psd",
+    ".qoi",
+    ".svg",
+    ".tga",
+    ".dcm",
+    ".dng",
+    ".cr2",
     ".nef",
 )
 #: Each colour mode's name in Pillow, and its number of channels.

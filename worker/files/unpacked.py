@@ -42,8 +42,13 @@ _TEXTS = {
 }
 #: The errors that libraries raise for archives that are damaged, encrypted or of another kind.
 BROKEN = (
-    *(EOFError, OSError, RuntimeError, ValueError),
-    *(zlib.error, lzma.LZMAError, zipfile.BadZipFile),
+    EOFError,
+    OSError,
+    RuntimeError,
+    ValueError,
+    zlib.error,
+    lzma.LZMAError,
+    zipfile.BadZipFile,
 )
 
 

@@ -48,7 +48,8 @@ class AtWork:
         """Returns the clients whose training takes long and should be reported to the aggregator
         now. If an entry is None, the worker should only report that it is alive.
         """
-        now, found = self._clock(), list[str | None]()
+        now = self._clock()
+        found = list[str | None]()
         with self._lock:
             for turn, (client, due) in self._due.items():
                 if now >= due:

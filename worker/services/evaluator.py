@@ -49,7 +49,8 @@ class Cadence:
         """
         if self.knows(model):
             return True
-        seen, self._ended = self._ended, (model.run, model.attempt)
+        seen = self._ended
+        self._ended = (model.run, model.attempt)
         return seen is not None and seen[0] == model.run and seen[1] < model.attempt
 
     def due(self, model: GlobalModel) -> bool:
@@ -58,7 +59,8 @@ class Cadence:
         """
         every = model.plan.evaluation.every_updates
         if not self.knows(model):
-            self._run_id, self._version = model.run.run_id, -1
+            self._run_id = model.run.run_id
+            self._version = -1
         if model.version == self._version:
             due = model.final and not self._has_test
         else:
@@ -66,7 +68,8 @@ class Cadence:
             due = model.final or self._version < 0 or not 0 <= since < every
         if not every or not due:
             return False
-        self._version, self._updates = model.version, model.updates
+        self._version = model.version
+        self._updates = model.updates
         self._has_test = model.wants_test
         return True
 
@@ -119,7 +122,8 @@ class EvaluatorService(Service):
             if cadence.due(model) and (evaluation := self._evaluate(model)) is not None:
                 cadence.measured(evaluation)
             if model.final:
-                _log.info(f"run {model.run.run_id} is over{'; waiting for the next' * self._stay}")
+                outlook = "; waiting for the next" if self._stay else ""
+                _log.info(f"run {model.run.run_id} is over{outlook}")
                 if not self._stay:
                     return
 

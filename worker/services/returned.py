@@ -55,7 +55,8 @@ class ReturnedTurns:
         If another slot is training the turn, that slot acks the deliveries, and the result is
         empty.
         """
-        key, came_back = _key(assignment), delivery.delivery_count > 0
+        key = _key(assignment)
+        came_back = delivery.delivery_count > 0
         with self._lock:
             if key in self._under_way:
                 is_new = key in self._leaving and not came_back

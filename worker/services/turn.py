@@ -240,7 +240,8 @@ def verdict(assignment: Assignment, model: GlobalModel | None) -> Verdict:
     """
     if model is None:
         return "wait"
-    mine, newest = leadership(assignment.run), leadership(model.run)
+    mine = leadership(assignment.run)
+    newest = leadership(model.run)
     if mine != newest:
         return "drop" if mine < newest else "wait"
     if model.final:

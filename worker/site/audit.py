@@ -80,7 +80,8 @@ class AuditLog:
             entry["sha256"] = _hash(entry)
             try:
                 self._append(_line(entry))
-                self._count, self._head = self._count + 1, entry["sha256"]
+                self._count = self._count + 1
+                self._head = entry["sha256"]
                 # This file is not synced. So after a loss of power, the file may have an earlier
                 # hash. An earlier hash is in the chain, too.
                 os.pwrite(self._kept, f"{entry['sha256']}\n".encode(), 0)
@@ -146,7 +147,8 @@ def verify(path: Path, head: str = "") -> tuple[int, str]:
             f"and new budgets, delete {kept}."
         )
     missing = {head, kept.read_text().strip() if kept.exists() else ""} - {""}
-    before, count = _FIRST, 0
+    before = _FIRST
+    count = 0
     for entry in read(path):
         line = f"{path}: line {count + 1}"
         if entry.get("n") != count or entry.get("before") != before:
@@ -155,7 +157,8 @@ def verify(path: Path, head: str = "") -> tuple[int, str]:
             )
         if entry.get("sha256") != _hash(entry):
             raise UserError(f"{line} was changed after it was written")
-        before, count = entry["sha256"], count + 1
+        before = entry["sha256"]
+        count = count + 1
         missing.discard(before)
     if missing:
         raise UserError(

@@ -42,7 +42,9 @@ class Contribution:
     def measured(self, metric: str, of_global: float, of_local: float) -> None:
         """Record the global and the local model's metric on held-out examples."""
         self.first_global = self.first_global if self.metric else of_global
-        self.metric, self.last_global, self.last_local = metric, of_global, of_local
+        self.metric = metric
+        self.last_global = of_global
+        self.last_local = of_local
 
     def summary(self) -> str:
         """Returns the totals as one line."""

@@ -50,7 +50,8 @@ class SiteStates:
         """Save the state that the site has after this turn. Saving a state twice is harmless.
         Raises: UserError.
         """
-        name, after = _name(turn), self._before(turn) or ""
+        name = _name(turn)
+        after = self._before(turn) or ""
         for old, made_from in self._states.names(*self._whose).items():
             if _turn(old) > turn or (old == name and made_from != after):
                 self._states.drop(*self._whose, old)

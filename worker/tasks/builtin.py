@@ -211,7 +211,8 @@ class HeartLr(StoredTask):
         return [of.Input((13,)), last]
 
     def dataset(self) -> Examples:
-        x, owners = self.arrays.x_train, self.arrays.owner_train
+        x = self.arrays.x_train
+        owners = self.arrays.owner_train
         return Examples(standardised(x, owners, x, owners), self.arrays.y_train)
 
     def test(self) -> Examples:
@@ -236,7 +237,8 @@ def standardised(
     owners, all examples in ``known`` determine the mean and the deviation.
     """
     if owners is None or known_owners is None:
-        owners, known_owners = np.zeros(len(x)), np.zeros(len(known))
+        owners = np.zeros(len(x))
+        known_owners = np.zeros(len(known))
     result = np.empty(x.shape, np.float64)
     for owner in np.unique(owners):
         theirs = known[known_owners == owner].astype(np.float64)

@@ -249,7 +249,8 @@ def _by_class(
     """
     by_class = [np.flatnonzero(labels == c) for c in np.unique(labels)]
     for _ in range(_DRAWS):
-        sizes, cuts = np.zeros(clients, np.int64), []
+        sizes = np.zeros(clients, np.int64)
+        cuts = []
         for members in by_class:
             # With smaller concentrations, NumPy cannot draw from the Dirichlet distribution.
             p = rng.dirichlet(np.full(clients, max(alpha, 1e-6))) * (sizes * clients < len(labels))

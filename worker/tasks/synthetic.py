@@ -43,10 +43,12 @@ class SyntheticLr(StoredTask):
     @cached_property
     def arrays(self) -> Dataset:
         """The examples of all devices."""
-        table, devices = self.table, max(synthetic.DEVICES, self.clients)
+        table = self.table
+        devices = max(synthetic.DEVICES, self.clients)
         alpha = 1.0 if table.synthetic_alpha is None else table.synthetic_alpha
         beta = 1.0 if table.synthetic_beta is None else table.synthetic_beta
-        iid, sizes = bool(table.synthetic_iid), table.synthetic_sizes
+        iid = bool(table.synthetic_iid)
+        sizes = table.synthetic_sizes
         return synthetic.generate(alpha, beta, iid, devices, self.seed, sizes)
 
     def layers(self, of: ModuleType) -> list[keras.Layer]:

@@ -15,7 +15,8 @@ from fluffle.worker.tasks.task import Examples, Task
 
 def weights_of(task: Task, examples: Examples) -> NDArray[np.float32] | None:
     """Returns each example's weight in the loss, or None if all are equal. Raises: UserError."""
-    own, of_class = task.sample_weights(), task.class_weight
+    own = task.sample_weights()
+    of_class = task.class_weight
     if own is None and of_class is None:
         return None
     total = count_of(examples.y)

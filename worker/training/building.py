@@ -33,7 +33,8 @@ def seeded(seed: int) -> Iterator[None]:
     happened.
     """
     with BUILDING:
-        python, numpy = random.getstate(), np.random.get_state()
+        python = random.getstate()
+        numpy = np.random.get_state()
         keras.utils.set_random_seed(seed)
         try:
             yield

@@ -23,7 +23,8 @@ def watched(stop: Callable[[], bool], strike: Callable[[], object]) -> Iterator[
     """Inside this context, a thread regularly calls the function ``stop``. As soon as ``stop``
     returns True, the thread sets the event, calls ``strike`` once and ends.
     """
-    over, struck = threading.Event(), threading.Event()
+    over = threading.Event()
+    struck = threading.Event()
 
     def watch() -> None:
         while not over.wait(ASK_S):

@@ -19,7 +19,8 @@ def of_keras(table: TrainingTable) -> keras.Optimizer:
     """Returns the Keras optimizer that this table names. Raises: UserError if Keras has no such
     optimizer, or if the optimizer does not accept the parameters.
     """
-    kind, parameters = _class_of(table.optimizer), dict(table.optimizer_parameters or {})
+    kind = _class_of(table.optimizer)
+    parameters = dict(table.optimizer_parameters or {})
     no_decay = parameters.pop("no_decay", [])
     taken = [n for n in inspect.signature(kind.__init__).parameters if n not in _NO_PARAMETERS]
     for name in parameters:

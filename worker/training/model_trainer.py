@@ -46,14 +46,16 @@ class ModelTrainer(ABC):
 
     def __init__(self, plan: Plan) -> None:
         """Raises: UserError for models and plans that cannot be trained."""
-        self.plan, self.task = plan, load_task(plan)
+        self.plan = plan
+        self.task = load_task(plan)
         with seeded(plan.seed):
             self._model = model = new_model(self.task)
         self._travel = None if plan.weights is None else Travel(plan.weights, model)
         self._compile()
         check_model(model)
         read_statistics(model)
-        self._parameters, self._generators = parameters_of(model), generators_of(model)
+        self._parameters = parameters_of(model)
+        self._generators = generators_of(model)
         #: The only batch size that the model accepts, or None if the model accepts any batch size.
         self._whole = fixed_batch(model, plan.training.batch_size)
         self._spec = spec(payload(model))
@@ -84,7 +86,8 @@ class ModelTrainer(ABC):
         """Continue with another plan, for which the same compiled code works
         (``engines.reuse``).
         """
-        self.plan, self.task = plan, load_task(plan)
+        self.plan = plan
+        self.task = load_task(plan)
         for made in ("_test_indices", "_by_client", "_decided_on"):
             self.__dict__.pop(made, None)
 

@@ -50,8 +50,10 @@ def transfer(plan: Plan, path: Path) -> InitialWeights:
     found = {their_paths[id(v)]: np.asarray(v.value) for v in theirs.weights}
     groups = {} if plan.weights is None else groups_of(plan.weights, model)
     travel = None if plan.weights is None else Travel(plan.weights, model)
-    paths, whole = paths_of(model), payload(model)
-    said, taken = [], 0
+    paths = paths_of(model)
+    whole = payload(model)
+    said = []
+    taken = 0
     for name, v in weights_of(model).items():
         key = paths[id(v)]
         if why := _misfit(key, whole[name], found, groups.get(id(v), "send")):
@@ -66,7 +68,8 @@ def transfer(plan: Plan, path: Path) -> InitialWeights:
     ]
     if not taken:
         raise UserError(f"nothing in {path} fits the model of {plan.task.name}: {said[0]}")
-    ours, in_file = tables_of(model), tables_of(theirs)
+    ours = tables_of(model)
+    in_file = tables_of(theirs)
     if ours is not None and (in_file is None or (ours != in_file).any()):
         said.append(
             "look-up layers: the task's entries are used, because the file has different entries"

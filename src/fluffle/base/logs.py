@@ -49,7 +49,8 @@ class RateLimit(logging.Filter):
         if kind is None:
             return True
         if record.created - self._began.get(kind, 0.0) >= getattr(record, "every_s", EVERY_S):
-            self._began[kind], self._passed[kind] = record.created, 0
+            self._began[kind] = record.created
+            self._passed[kind] = 0
         self._passed[kind] += 1
         if self._passed[kind] <= FIRST:
             return True
@@ -169,9 +170,11 @@ class _WarningHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Issue the warning."""
-        level, frame = 1, sys._getframe()
+        level = 1
+        frame = sys._getframe()
         while frame.f_back and _is_ours(frame.f_globals.get("__name__", "")):
-            level, frame = level + 1, frame.f_back
+            level = level + 1
+            frame = frame.f_back
         warnings.warn(record.getMessage(), stacklevel=level)
 
 
@@ -184,7 +187,8 @@ def as_python_warnings() -> Iterator[None]:
     """Inside this context, Fluffle's warnings become Python warnings. If a command already prints
     the warnings, nothing changes.
     """
-    logger, handler = logging.getLogger("fluffle"), _WarningHandler(logging.WARNING)
+    logger = logging.getLogger("fluffle")
+    handler = _WarningHandler(logging.WARNING)
     if not are_installed():
         logger.addHandler(handler)
     try:

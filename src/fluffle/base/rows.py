@@ -25,7 +25,8 @@ def no_formula(value: Any) -> Any:
 
 def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     """Returns the rows as the text of a CSV file. Lists and tables in a cell are JSON."""
-    names, text = columns(rows), io.StringIO()
+    names = columns(rows)
+    text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(map(no_formula, names))
     writer.writerows([no_formula(of_one_type(row.get(name))) for name in names] for row in rows)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-MB, GB = 10**6, 10**9
+MB = 10**6
+GB = 10**9
 #: The unit of RabbitMQ's limits and of our buffers.
 MIB = 2**20
 

@@ -75,8 +75,24 @@ def fluffle(
 
 
 for command in (
-    *(run, sweep, flower, init, keys, aggregator, worker, evaluator, helper),
-    *(verify, show, status, watch, report, results, export, backup, doctor),
+    run,
+    sweep,
+    flower,
+    init,
+    keys,
+    aggregator,
+    worker,
+    evaluator,
+    helper,
+    verify,
+    show,
+    status,
+    watch,
+    report,
+    results,
+    export,
+    backup,
+    doctor,
 ):
     app.command(cls=options.Command)(command)
 app.add_typer(data.app, name="data")

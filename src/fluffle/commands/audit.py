@@ -16,8 +16,20 @@ app = typer.Typer(help="Look at the audit log of a site.", no_args_is_help=True)
 
 LogFile = Annotated[Path, typer.Argument(help="The site's audit.jsonl.")]
 _COLUMNS = (
-    *("n", "time", "what", "type", "run_id", "version", "base_version", "bytes", "rho", "why"),
-    *("objection", "message_id", "body_sha256", "sha256"),
+    "n",
+    "time",
+    "what",
+    "type",
+    "run_id",
+    "version",
+    "base_version",
+    "bytes",
+    "rho",
+    "why",
+    "objection",
+    "message_id",
+    "body_sha256",
+    "sha256",
 )
 
 

@@ -97,7 +97,8 @@ def _shares(
 
     chosen = [f"partition.kind='{kind}'"] if kind else []
     chosen += [f"task.clients={clients}"] if clients else []
-    chosen += ["task.name='synthetic-lr'"] if name == _SYNTHETIC else []
+    if name == _SYNTHETIC:
+        chosen.append("task.name='synthetic-lr'")
     experiment = load_experiment(None, [*settings, *chosen], os.environ)
     data, classes = _data(name, experiment, progress)
     if not kind and "kind" not in experiment.partition.model_fields_set:

@@ -72,7 +72,8 @@ def reside(site: SiteOptions, gated: Callable[[RabbitMQWorkerPort], Gate]) -> No
         import_keras_ahead(site.task)
         port = broker.worker(site.client, 0)
         ready.waits = port.waits
-        gate, metrics = gated(port), WorkerMetrics(registry, 1)
+        gate = gated(port)
+        metrics = WorkerMetrics(registry, 1)
         service = ResidentService(
             gate,
             site.client,

@@ -55,7 +55,8 @@ def metrics_at(
     """Inside this context, serve the registered metrics and the health checks on this port. Without
     a port, nothing is served. Yields the two objects that the metrics and the health checks read.
     """
-    registry, readiness = new_registry(), Readiness()
+    registry = new_registry()
+    readiness = Readiness()
     tell_service(registry, role, federation)
     with ExitStack() as stack:
         if port is not None:

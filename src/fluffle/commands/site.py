@@ -218,7 +218,8 @@ def sign(
     out: Default: NAME.pem.
     """
     broker.check_site_name(name)
-    keys, file = _keys(), out or Path(f"{name}.pem")
+    keys = _keys()
+    file = out or Path(f"{name}.pem")
     may_replace(file, [".pem"], "--out")
     write_file(file, keys.sign(name, request, ca, ca_key, days))
     typer.echo(f"Send {file} to {name}. Key (SHA-256): {keys.fingerprint(request)}")

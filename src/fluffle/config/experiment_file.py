@@ -32,8 +32,19 @@ _PREFIX = "FLUFFLE_"
 _WORD = "^[A-Za-z0-9][A-Za-z0-9"
 #: The names that ``keras.optimizers.get`` accepts in Keras 3.
 _OPTIMIZERS = (
-    *("adadelta", "adafactor", "adagrad", "adam", "adamax", "adamw", "ftrl", "lamb", "lion"),
-    *("muon", "nadam", "rmsprop", "sgd"),
+    "adadelta",
+    "adafactor",
+    "adagrad",
+    "adam",
+    "adamax",
+    "adamw",
+    "ftrl",
+    "lamb",
+    "lion",
+    "muon",
+    "nadam",
+    "rmsprop",
+    "sgd",
 )
 #: The name of a key in Fluffle -> its names in other frameworks.
 _OTHER_NAMES = {
@@ -96,7 +107,8 @@ def _validated(document: dict[str, Any]) -> Experiment:
         first = error.errors()[0]
         if first["type"] != "literal_error" or not isinstance(first["input"], str):
             raise
-        table, key = document.get(str(first["loc"][0])), first["loc"][-1]
+        table = document.get(str(first["loc"][0]))
+        key = first["loc"][-1]
         meant = same_name(first["input"], re.findall(r"'([^']*)'", first["ctx"]["expected"]))
         if meant is None or not isinstance(table, dict) or table.get(key) != first["input"]:
             raise
@@ -178,7 +190,8 @@ def table_with(key: str, document: dict[str, Any]) -> tuple[dict[str, Any], str]
 
 def _put(document: dict[str, Any], key: str, text: str) -> None:
     """Set or remove a key, TABLE.KEY. Raises: UserError."""
-    value, (keys, last) = value_of(text, key), table_with(key, document)
+    value = value_of(text, key)
+    (keys, last) = table_with(key, document)
     table, _, inside = key.partition(".")
     known = last in keys or inside != last or last in _known_in(table, document)
     if text or (table in Experiment.model_fields and not known):  # validation reports unknown keys

@@ -87,7 +87,8 @@ def sections() -> Iterator[Section]:
 
 def _schedule(name: str) -> list[Key]:
     """Returns the keys of all kinds of schedules. Each key's meaning says which kind has it."""
-    table, found = f"training.{name}", dict[str, Key]()
+    table = f"training.{name}"
+    found = dict[str, Key]()
     kinds = {get_args(m.model_fields["kind"].annotation)[0]: m for m in _SCHEDULES}
     shown = ", ".join(f'"{kind}"' for kind in kinds)
     found["kind"] = Key(table, "kind", shown, REQUIRED, "How the rate changes.")
@@ -145,7 +146,8 @@ def _type(name: str, field: FieldInfo) -> str:
 
 
 def _type_name(annotation: Any) -> str:
-    origin, args = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    args = get_args(annotation)
     if origin is Annotated:
         metadata = [m for a in args[1:] for m in (a.metadata if isinstance(a, FieldInfo) else [a])]
         return _with_bounds(_type_name(args[0]), metadata)
@@ -188,7 +190,8 @@ def text_of(sections: Iterable[Section]) -> str:
     """Returns these keys as TOML, each below a comment with its meaning. If a key appears in
     several sections with the same meaning, the comment is not repeated.
     """
-    parts, explained = [], set[tuple[str, str]]()
+    parts = []
+    explained = set[tuple[str, str]]()
     for section in sections:
         first = section.title if section.title == f"[{section.table}]" else f"# {section.title}"
         lines = [first, *_comment(section.meaning)]
@@ -214,7 +217,8 @@ def find(name: str) -> list[Section]:
 
     Raises: UserError if there is no such key or table. The error suggests the most similar name.
     """
-    found, names = [], set[str]()
+    found = []
+    names = set[str]()
     for section in sections():
         words = {section.table, *re.findall(r'"([^"]+)"', section.title)}
         if section.title != f"[{section.table}]":

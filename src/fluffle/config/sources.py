@@ -122,7 +122,8 @@ def _deal_by_owner(document: dict[str, Any]) -> None:
     """If the examples of ``keras_task`` have owners, make each owner a client of the run, unless
     the document sets the number of clients or another partition.
     """
-    task, partition = document.get("task"), document.get("partition") or {}
+    task = document.get("task")
+    partition = document.get("partition") or {}
     if not isinstance(task, dict) or not isinstance(partition, dict):
         return
     name = str(task.get("name"))

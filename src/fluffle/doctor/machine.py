@@ -182,7 +182,8 @@ def _keras_file() -> str | None:
 
 def _sync_ms(folder: Path) -> float:
     """Returns the median time of a write with fsync, in milliseconds. Raises: OSError."""
-    body, times = os.urandom(_SYNCED_BYTES), []
+    body = os.urandom(_SYNCED_BYTES)
+    times = []
     with tempfile.TemporaryFile(dir=folder) as file:
         for _ in range(_TRIES):
             started = time.perf_counter()

@@ -48,7 +48,8 @@ def find_server() -> Finding:
         scripts = look()
     except UserError as error:
         what, _, how = str(error).partition(": ")
-        found, get = f"{what}; `fluffle run` does not need a server", how.partition(", or give")[0]
+        found = f"{what}; `fluffle run` does not need a server"
+        get = how.partition(", or give")[0]
         return Finding("rabbitmq", "lack", found, get, {"scripts": None, "version": None})
     script = (scripts / "rabbitmq-server").resolve()  # Homebrew: …/rabbitmq/4.0.5/sbin/…
     paths = [str(script), *map(str, scripts.parent.glob("lib/rabbitmq_server-*"))]

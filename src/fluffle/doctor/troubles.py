@@ -13,7 +13,8 @@ _SLOW_SYNC_MS = 100.0
 
 
 def _cannot_connect(facts: Facts) -> str:
-    broker, server = facts["broker"], facts["rabbitmq"]
+    broker = facts["broker"]
+    server = facts["rabbitmq"]
     if broker.get("reachable"):
         return (
             "The broker answers. Workers connect to the broker themselves, so no other port must "
@@ -31,7 +32,8 @@ def _cannot_connect(facts: Facts) -> str:
 
 
 def _out_of_memory(facts: Facts) -> str:
-    fit, cores = facts["memory"]["worker_processes"], facts["python"]["cores"]
+    fit = facts["memory"]["worker_processes"]
+    cores = facts["python"]["cores"]
     return (
         f"{fit} worker processes (--workers) fit into memory now. One process can train any "
         f"number of clients: --slots {cores} trains {cores} at a time. A smaller "
@@ -40,8 +42,10 @@ def _out_of_memory(facts: Facts) -> str:
 
 
 def _unstable(facts: Facts) -> str:
-    load, cores = facts["python"]["load"], facts["python"]["cores"]
-    on_gpu, on_cpu = "combines its updates in the same order", "makes exactly the same model"
+    load = facts["python"]["load"]
+    cores = facts["python"]["cores"]
+    on_gpu = "combines its updates in the same order"
+    on_cpu = "makes exactly the same model"
     same = on_gpu if facts["gpu"]["usable"] else on_cpu
     busy = f". The machine is busy (load {load:g}), so clients may finish after their deadlines"
     busy = busy if load > 2 * cores else ""
@@ -54,7 +58,8 @@ def _unstable(facts: Facts) -> str:
 
 
 def _slow(facts: Facts) -> str:
-    sync_ms, waiting = facts["disk"]["sync_ms"], facts["broker"].get("waiting")
+    sync_ms = facts["disk"]["sync_ms"]
+    waiting = facts["broker"].get("waiting")
     if sync_ms is None:
         disk = "--out cannot be written"
     else:

@@ -78,7 +78,8 @@ def run_config(app: FlowerApp, given: Iterable[str]) -> dict[str, Any]:
     for text in given:
         for key, value in _pairs(text):
             if key not in app.config:
-                ours, close = counterpart(key), nearest(key, app.config)
+                ours = counterpart(key)
+                close = nearest(key, app.config)
                 known = (
                     f"did you mean {close}?"
                     if close

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -88,8 +88,16 @@ def to_train(form: Format, arrays: Arrays, config: Mapping[str, Any], client: st
     return Message(content, dst_node_id=node_of(client), message_type="train")
 
 
-def trained(form: Format, reply: Any, names: list[str]) -> tuple[Arrays, int, dict[str, float]]:
-    """Returns the arrays, the number of examples and the metrics of a client's reply.
+class TrainingReply(NamedTuple):
+    """What a ClientApp reports after a training."""
+
+    arrays: Arrays
+    examples: int
+    metrics: dict[str, float]
+
+
+def trained(form: Format, reply: Any, names: list[str]) -> TrainingReply:
+    """Returns the parts of a client's reply.
 
     Raises: UserError if the reply contains an error, or if one of these parts is missing.
     """
@@ -100,14 +108,15 @@ def trained(form: Format, reply: Any, names: list[str]) -> tuple[Arrays, int, di
         if result.status.code.value:
             raise UserError(f"the client returned {result.status.message or result.status.code}")
         arrays = dict(zip(names, parameters_to_ndarrays(result.parameters), strict=False))
-        return arrays, int(result.num_examples), flat(result.metrics)
-    found = [*reply.content.array_records.values()], [*reply.content.metric_records.values()]
-    if len(found[0]) != 1 or len(found[1]) != 1:
+        return TrainingReply(arrays, int(result.num_examples), flat(result.metrics))
+    array_records = list(reply.content.array_records.values())
+    metric_records = list(reply.content.metric_records.values())
+    if len(array_records) != 1 or len(metric_records) != 1:
         raise UserError(
             "the ClientApp must return one ArrayRecord and one MetricRecord, but returned "
-            f"{len(found[0])} and {len(found[1])}"
+            f"{len(array_records)} and {len(metric_records)}"
         )
-    metrics = dict(found[1][0])
+    metrics = dict(metric_records[0])
     if not isinstance(weight := metrics.pop(form.weight, None), int | float):
         raise UserError(
             f"the ClientApp did not return the metric {form.weight!r}, which is the weight of its "
@@ -115,7 +124,8 @@ def trained(form: Format, reply: Any, names: list[str]) -> tuple[Arrays, int, di
         )
     if weight != int(weight):
         raise UserError(f"the ClientApp returned {form.weight} = {weight}, not a whole number")
-    return {name: one.numpy() for name, one in found[0][0].items()}, int(weight), flat(metrics)
+    arrays = {name: array.numpy() for name, array in array_records[0].items()}
+    return TrainingReply(arrays, int(weight), flat(metrics))
 
 
 def flat(metrics: Mapping[str, Any] | None) -> dict[str, float]:

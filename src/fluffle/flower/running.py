@@ -46,7 +46,8 @@ def run_app(
     settings: ``KEY=VALUE``, as for ``--set``. config: texts of ``--run-config``. how: further
     arguments of ``fl.run``. Raises: UserError.
     """
-    app, settings = read_app(folder), [*settings]
+    app = read_app(folder)
+    settings = [*settings]
     chosen = run_config(app, config)
     asked = changed({}, settings, environment)
     clients = _number(asked, "task", "clients", app.supernodes)

@@ -138,7 +138,8 @@ class Records(Started):
         self.rounds = num_rounds
         self.timeout_s = timeout or self.timeout_s
         self.replaced = [(strategy, ["aggregate_train", "start"])]
-        self._grid, self._initial = grid, initial_arrays
+        self._grid = grid
+        self._initial = initial_arrays
         self._train = train_config if train_config is not None else ConfigRecord()
         self._evaluate = evaluate_config if evaluate_config is not None else ConfigRecord()
         self._evaluate_fn = evaluate_fn
@@ -184,7 +185,8 @@ class Components(Started):
         self.replaced = [(self.strategy, ["aggregate_fit"]), (server, ["fit", "fit_round"])]
         self.rounds = getattr(config, "num_rounds", 1)
         self.timeout_s = getattr(config, "round_timeout", None) or self.timeout_s
-        self._clients, self._few = SimpleClientManager(), SimpleClientManager()
+        self._clients = SimpleClientManager()
+        self._few = SimpleClientManager()
         few = self._enough_to_configure(grid.count)
         for manager, count in ((self._clients, grid.count), (self._few, few)):
             for client in range(count):

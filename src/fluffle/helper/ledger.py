@@ -21,7 +21,8 @@ from fluffle.base.key_file import private_key
 from fluffle.schemas import UserError
 from fluffle.schemas.masking import Member, public_key
 
-LEDGER, KEY = "helper.sqlite", "helper.key"
+LEDGER = "helper.sqlite"
+KEY = "helper.key"
 _TABLES = """
 CREATE TABLE IF NOT EXISTS sets (
     digest TEXT PRIMARY KEY, run_id TEXT NOT NULL, version INTEGER NOT NULL) STRICT;

@@ -110,7 +110,8 @@ class HelperService:
             request = delivery.envelope.message()
             if not isinstance(request, UnmaskRequest):
                 raise DecodeError(f"the message has the type {request.type}")
-            digest, members = request.digest, request.members()
+            digest = request.digest
+            members = request.members()
         except DecodeError as error:
             _log.warning("Ignored a message that is not a request: %s", one_line(str(error)))
             return None
@@ -134,7 +135,8 @@ class HelperService:
 
     def _unmask(self, request: UnmaskRequest, digest: str, members: list[Member]) -> Array:
         """Store this set of updates, and return the sum of their masks. Raises: Refused."""
-        policy, run_id = self._policy, request.run.run_id
+        policy = self._policy
+        run_id = request.run.run_id
         if not _is_of(run_id, self._name):
             raise Refused(f"this helper works only for runs named {self._name}")
         if len({member.update_id for member in members}) < len(members):
@@ -163,9 +165,11 @@ class HelperService:
             # Compute the random numbers without the seals. If a client trains again after a crash,
             # its update has a new seal but the same values, and must get the same random numbers.
             bare = [member._replace(seal=b"") for member in members]
-            key, about = self._ledger.private, set_digest(run_id, request.words, bare)
+            key = self._ledger.private
+            about = set_digest(run_id, request.words, bare)
         else:
-            key, about = str(self._seed).encode(), str(request.version)
+            key = str(self._seed).encode()
+            about = str(request.version)
         words += blur(words.size, key, about, policy.max_weight)
         return words
 

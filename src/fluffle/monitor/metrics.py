@@ -147,7 +147,8 @@ def _of_coordinator(service: AggregatorService | None) -> Iterator[core.Metric]:
     yield _gauge("aggregator_leads", "1 while this aggregator leads, 0 on standby.", int(leads))
     if coordinator is None:
         return
-    experiment, turns = coordinator.experiment, len(coordinator.turns.open)
+    experiment = coordinator.experiment
+    turns = len(coordinator.turns.open)
     if experiment.task.clients:  # sites have no turns, so "0 of 0" would be misleading
         yield _gauge("in_flight_clients", "Clients that have a turn now.", turns)
         text = "The largest number of clients that can have a turn at the same time."

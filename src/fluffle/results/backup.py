@@ -91,7 +91,8 @@ def _stands(folder: Path) -> tuple[int, int]:
 def _checked(copy: Path) -> tuple[int, list[str]]:
     """Returns the copy's last version, and the problems that the checks find."""
     with opened(copy) as ledger:
-        version, epoch = ledger.latest_version(), int(ledger.meta["epoch"])
+        version = ledger.latest_version()
+        epoch = int(ledger.meta["epoch"])
         for path in newer_models(copy, version, epoch):
             path.unlink()
         return version, verify(ledger)

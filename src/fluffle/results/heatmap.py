@@ -163,5 +163,6 @@ def _figure(shares: Shares) -> Figure:
 
 
 def _spread(values: NDArray[np.int64]) -> str:
-    least, most = values.min(), values.max()
+    least = values.min()
+    most = values.max()
     return f"{least:,} to {most:,}" if least != most else f"{most:,} each"

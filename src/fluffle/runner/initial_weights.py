@@ -69,7 +69,8 @@ def fitted(weights: Tensors, experiment: Experiment, code: Path | None = None) -
     ours = spec(make_trainer(Plan.of(experiment, "delta", code=code)).initial())
     as_ours = {}
     for name in [*ours, *weights]:
-        array, (dtype, shape) = weights.get(name), ours.get(name, ("", ()))
+        array = weights.get(name)
+        (dtype, shape) = ours.get(name, ("", ()))
         fits = array is not None and (
             dtype_name(array) == dtype or ("float" in dtype and is_float(array))
         )

@@ -84,7 +84,8 @@ class Bundles:
                 bundle.results = self._pool.wait(bundle.job)
             except BaseException as error:  # an error in a step affects all its members
                 bundle.results = [error] * bundle.members
-        result, bundle.results[member.place] = bundle.results[member.place], None
+        result = bundle.results[member.place]
+        bundle.results[member.place] = None
         if isinstance(result, BaseException):
             raise result
         return result
@@ -124,4 +125,5 @@ class Bundles:
         job = self._pool.submit(members[0].due, lambda made: work(made, whats), length)
         bundle = Bundle(job, len(members))
         for place, member in enumerate(members):
-            member.bundle, member.place = bundle, place
+            member.bundle = bundle
+            member.place = place

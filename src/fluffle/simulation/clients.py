@@ -159,7 +159,8 @@ class Clients:
             if turn.begun is not None:
                 self._tell_lost("stopped", 0, turn.begun.download)
                 turn.begun = None
-            version, number = at_work.base.version, turn.assignment.turn
+            version = at_work.base.version
+            number = turn.assignment.turn
             self._log.note("stopped", client=client, turn=number, version=version)
             self._go_on(turn, TooOld())
 
@@ -226,13 +227,15 @@ class Clients:
 
     def _later(self, turn: InFlight, at: float, reply: Callable[[], Any]) -> int:
         """Schedule the turn's next action, which gets this reply. Returns the event's number."""
-        turn.at, turn.waited = at, False
+        turn.at = at
+        turn.waited = False
         return self._events.at(at, lambda: self._go_on(turn, reply()))
 
     # ---- actions
 
     def _begin(self, turn: InFlight, model: GlobalModel, outcome: DeviceOutcome) -> None:
-        client, number = turn.assignment.client, turn.assignment.turn
+        client = turn.assignment.client
+        number = turn.assignment.turn
         download, upload = self._bytes_of(model)
         count = self._counts.of(model.plan)
         try:
@@ -319,7 +322,8 @@ class Clients:
             self._events.at(turn.at, partial(self._lost, turn, turn.begun))
 
     def _lost(self, turn: InFlight, begun: TurnStart) -> None:
-        client, number = turn.assignment.client, turn.assignment.turn
+        client = turn.assignment.client
+        number = turn.assignment.turn
         where = begun.outcome.lost_at
         self._log.note("lost", client=client, turn=number, where=where)
         sent = begun.upload if where == "upload" else 0

@@ -94,7 +94,8 @@ class Pool:
             self._wake_one()
         if job.error is not None:
             raise job.error
-        result, job.result = job.result, None
+        result = job.result
+        job.result = None
         return result  # type: ignore[return-value]  # a job without an error has a result
 
     def abandon(self, job: PoolJob[Any]) -> None:

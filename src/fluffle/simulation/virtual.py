@@ -131,7 +131,8 @@ class VirtualRun:
         """Set the clock to the time of the next event or timer, and run the event. Returns whether
         the aggregator has work to do now.
         """
-        timer, due = self.service.call_at, self._events.next_at
+        timer = self.service.call_at
+        due = self._events.next_at
         if due <= timer and due < float("inf"):
             self._events.advance()
             return bool(self._port.answers)
@@ -149,7 +150,8 @@ class VirtualRun:
         while busy:
             while self._pump():
                 pass
-            model, evaluated = self._port.model, None
+            model = self._port.model
+            evaluated = None
             if model is not None and model is not clients.model:
                 evaluated = self._begin_version(model, clients, pool, log)
             busy = bool(self._port.turns)
@@ -201,7 +203,8 @@ class VirtualRun:
         """Returns the time at which the client's device is free. If the next version stops the
         client's training, the device is free at once, so the result is 0.
         """
-        clients, coordinator = self._clients, self.service.coordinator
+        clients = self._clients
+        coordinator = self.service.coordinator
         if clients is None or coordinator is None or clients.will_stop(client, coordinator.version):
             return 0.0
         return clients.free_at(client)

@@ -31,11 +31,17 @@ from fluffle.base.toml_file import SLASHES, read_toml
 from fluffle.schemas import UserError
 from fluffle.schemas.masking import require_cryptography
 
-SITE, POLICY, PASSWORD, CA, AUDIT = "site.toml", "policy.toml", "password", "ca.pem", "audit.jsonl"
+SITE = "site.toml"
+POLICY = "policy.toml"
+PASSWORD = "password"
+CA = "ca.pem"
+AUDIT = "audit.jsonl"
 PROXY_PASSWORD = "proxy-password"
 SIGNING_KEY = "signing.key"
 #: The site's key, a new key that has no certificate yet, and the certificate.
-KEY, NEW_KEY, CERTIFICATE = "key.pem", "key.pem.new", "cert.pem"
+KEY = "key.pem"
+NEW_KEY = "key.pem.new"
+CERTIFICATE = "cert.pem"
 #: The type of every invitation file.
 KIND = "fluffle-invitation"
 
@@ -199,7 +205,8 @@ def _place(folder: Path, key: str, text: str) -> Path:
     In earlier releases, they began in the current folder. A path that exists only there still
     works. Raises: UserError if the path exists in both folders, with different contents.
     """
-    here, earlier = folder / text, Path(text)
+    here = folder / text
+    earlier = Path(text)
     if not earlier.exists():
         return here
     if here.exists() and here.samefile(folder):  # the site's own folder has its keys, not its data

@@ -38,14 +38,22 @@ from fluffle.schemas import UserError
 from fluffle.sites.folder import CERTIFICATE, KEY, NEW_KEY, write_file
 
 T = TypeVar("T")
-AUTHORITY, AUTHORITY_KEY = "ca.pem", "ca.key"
+AUTHORITY = "ca.pem"
+AUTHORITY_KEY = "ca.key"
 #: How long an authority is valid.
 _AUTHORITY_DAYS = 3650
 #: The clocks of two machines may differ by this much.
 _SKEW = datetime.timedelta(hours=1)
 _USAGES = (
-    *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment"),
-    *("key_agreement", "key_cert_sign", "crl_sign", "encipher_only", "decipher_only"),
+    "digital_signature",
+    "content_commitment",
+    "key_encipherment",
+    "data_encipherment",
+    "key_agreement",
+    "key_cert_sign",
+    "crl_sign",
+    "encipher_only",
+    "decipher_only",
 )
 
 
@@ -57,7 +65,8 @@ def make_authority(folder: Path) -> None:
                 f"{folder / file} already exists and was kept: all site certificates depend on "
                 "it. Choose another folder."
             )
-    key, name = ec.generate_private_key(ec.SECP256R1()), _name("federation")
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = _name("federation")
     made = (
         _builder(name, name, key.public_key(), _AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -49,9 +49,11 @@ class SweepDisplay:
         )
         self._lines = shown and self._notebook is None and not console.is_terminal
         self._task = self._progress.add_task(folder.name, total=len(plan.cells))
-        self._last_line, self._last_look = time.monotonic(), 0.0
+        self._last_line = time.monotonic()
+        self._last_look = 0.0
         #: When this display began, and how many runs had ended then.
-        self._began, self._before = time.monotonic(), 0.0
+        self._began = time.monotonic()
+        self._before = 0.0
 
     def __enter__(self) -> SweepDisplay:
         self._progress.start()

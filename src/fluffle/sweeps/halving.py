@@ -110,7 +110,8 @@ class Halving:
 
     def limited(self, experiment: Experiment, limit: float) -> Experiment:
         """Returns a copy of the experiment that ends at this limit."""
-        versions, minutes = {"versions": int(limit)}, {"max_minutes": limit / _MINUTE_S}
+        versions = {"versions": int(limit)}
+        minutes = {"max_minutes": limit / _MINUTE_S}
         shorter = versions if self.by == "versions" else minutes
         table = experiment.experiment.model_copy(update=shorter)
         return experiment.model_copy(update={"experiment": table})
@@ -271,7 +272,8 @@ class Ladder:
         Other processes of this sweep store the same scores.
         """
         with FileLock(self._folder / f".{SCORES}.lock"):
-            stored, known = self._stored(), self._scores(limit)
+            stored = self._stored()
+            known = self._scores(limit)
             for cell in cells:
                 if cell.folder not in known:
                     known[cell.folder] = score(self._folder / cell.folder)

@@ -32,7 +32,8 @@ class _Asked(UserError):
 
     def __init__(self, kind: Kind, start: Tensors, given: Given) -> None:
         super().__init__(kind)
-        self.kind, self.what = kind, (start, given)
+        self.kind = kind
+        self.what = (start, given)
 
 
 def called(

@@ -76,7 +76,8 @@ def _computed(program: Jaxpr, constants: Sequence[Any], inputs: Sequence[Any]) -
 
 
 def _result(program: Any, operation: Any, inputs: list[Any]) -> Sequence[Any]:
-    how, name = operation.params, operation.primitive.name
+    how = operation.params
+    name = operation.primitive.name
     if name in ("jit", "pjit"):
         return _computed(how["jaxpr"].jaxpr, how["jaxpr"].consts, inputs)
     if name == "conv_general_dilated" and _is_known(operation):
@@ -138,7 +139,8 @@ def _in_order(
     """Carry out an operation without changing the order of axes. Returns None if the operation
     needs the model's order.
     """
-    how, name = operation.params, operation.primitive.name
+    how = operation.params
+    name = operation.primitive.name
     if name == "reshape":
         found = _reshaped(inputs[0], how["new_sizes"])
         return None if found is None else [found]
@@ -175,7 +177,10 @@ def _reshaped(x: _Transposition, sizes: Sequence[int]) -> _Transposition | None:
     becomes: dict[int, list[int]] = {}
     i = j = 0
     while i < len(old) and j < len(sizes):
-        first, begins, left, right = i, j, old[i], sizes[j]
+        first = i
+        begins = j
+        left = old[i]
+        right = sizes[j]
         while left != right:
             if left < right:
                 i += 1
@@ -191,7 +196,8 @@ def _reshaped(x: _Transposition, sizes: Sequence[int]) -> _Transposition | None:
         if x.order[at : at + i - first + 1] != tuple(range(first, i + 1)):
             return None
         becomes[first] = [*range(begins, j + 1)]
-        i, j = i + 1, j + 1
+        i = i + 1
+        j = j + 1
     if i != len(old) or j != len(sizes):
         return None
     order = tuple(new for axis in x.order for new in becomes.get(axis, ()))
@@ -251,7 +257,8 @@ def _is_usual(operation: Any) -> bool:
 
 
 def _is_known(operation: Any) -> bool:
-    how, kernel = operation.params, operation.invars[1].aval
+    how = operation.params
+    kernel = operation.invars[1].aval
     places = [kernel.shape[i] for i in how["dimension_numbers"].rhs_spec[2:]]
     if how["feature_group_count"] > 1:
         few = math.prod(places) <= _MAX_PLACES
@@ -261,7 +268,9 @@ def _is_known(operation: Any) -> bool:
 
 
 def _convolution(x: Any, kernel: Any, how: dict[str, Any]) -> _Transposition:
-    numbers, strides, steps = how["dimension_numbers"], how["window_strides"], how["rhs_dilation"]
+    numbers = how["dimension_numbers"]
+    strides = how["window_strides"]
+    steps = how["rhs_dilation"]
 
     def order(spec: Sequence[int]) -> tuple[int, ...]:
         """Returns (rows, channels, columns, examples). In one dimension, there are no rows."""
@@ -277,10 +286,14 @@ def _convolution(x: Any, kernel: Any, how: dict[str, Any]) -> _Transposition:
     ]
     flat = len(edges) == 1
     if flat:
-        x, kernel, edges = x[None], kernel[None], [(0, 0, 0), *edges]
-        strides, steps = (1, *strides), (1, *steps)
+        x = x[None]
+        kernel = kernel[None]
+        edges = [(0, 0, 0), *edges]
+        strides = (1, *strides)
+        steps = (1, *steps)
     x = lax.pad(x, jnp.zeros((), x.dtype), [edges[0], (0, 0, 0), *edges[1:], (0, 0, 0)])
-    groups, precision = how["feature_group_count"], how["precision"]
+    groups = how["feature_group_count"]
+    precision = how["precision"]
     found = windows.convolution(x, kernel, strides, steps, groups, precision)
     return _Transposition(found[0] if flat else found, order(numbers.out_spec))
 

@@ -73,7 +73,8 @@ class Drawing:
 
     def rates(self, version: int, shape: Shape, mine: Layout) -> NDArray[np.float32]:
         """Returns the learning rate of each step, shape (lanes, epochs, steps of an epoch)."""
-        table, steps = self._table, shape.rows + (1 if shape.rest else 0)
+        table = self._table
+        steps = shape.rows + (1 if shape.rest else 0)
         rate = table.learning_rate
         if table.version_schedule is not None:
             rate *= table.version_schedule.at(version)

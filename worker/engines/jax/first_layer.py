@@ -154,7 +154,8 @@ def first_layer(
     if not any(large) or steps_of_block(shape) == 1:
         return None
     traced, result = jax.make_jaxpr(rewritten(loss), return_shape=True)(weights, state, batch)
-    program, cut = traced.jaxpr, len(traced.jaxpr.invars) - len(jax.tree.leaves(batch))
+    program = traced.jaxpr
+    cut = len(traced.jaxpr.invars) - len(jax.tree.leaves(batch))
     changing = {*program.invars[:cut]}
     found = (
         (position, product, *_leading_to(program, product.invars[0]))
@@ -202,7 +203,8 @@ def _only_product(program: Jaxpr, kernel: Any) -> Any:
 
 def _leading_to(program: Jaxpr, value: Any) -> tuple[list[Any], set[Any]]:
     """Returns the operations that a value needs, directly or indirectly."""
-    needed, operations = {value}, []
+    needed = {value}
+    operations = []
     for operation in reversed(program.eqns):
         if needed.intersection(operation.outvars):
             operations.append(operation)

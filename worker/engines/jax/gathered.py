@@ -55,7 +55,8 @@ class BundlingTrainer:
         self._gathering: dict[Hashable, _Bundle] = {}
         self._training = 0
         self._at_once = _AT_ONCE if trainer.lanes > 1 else os.cpu_count() or 1
-        self.initial, self.evaluate = trainer.initial, trainer.evaluate
+        self.initial = trainer.initial
+        self.evaluate = trainer.evaluate
 
     def train(
         self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
@@ -99,7 +100,8 @@ class BundlingTrainer:
 
     def _train(self, bundle: _Bundle) -> None:
         results: list[TrainingResult | BaseException]
-        started, lanes = time.perf_counter(), self._trainer.lanes
+        started = time.perf_counter()
+        lanes = self._trainer.lanes
         try:
             found = self._trainer.train_many(bundle.base, bundle.jobs, lanes)
             seconds = time.perf_counter() - started  # each slot was busy for the whole bundle

@@ -95,7 +95,8 @@ def layout(
     order.
     """
     sizes = np.array([len(mine) for mine in examples])
-    most, trainings = int(sizes.max()), len(examples)
+    most = int(sizes.max())
+    trainings = len(examples)
     mine = np.zeros((trainings, 1, most), np.int32)
     for row, indices in zip(mine[:, 0], examples, strict=True):
         row[:] = indices[:1]

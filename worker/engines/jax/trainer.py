@@ -65,7 +65,8 @@ class JaxTrainer(ModelTrainer):
         check_task(load_task(plan))
         super().__init__(plan)
         check_algorithm(plan, self._algorithm)
-        values, carried = values_of(self._model), recurrent_states(self._model)
+        values = values_of(self._model)
+        carried = recurrent_states(self._model)
         self._values = len(values)
         self._others = [*values, *self._generators, *carried]
         self._carried = [np.zeros(v.shape, v.dtype) for v in carried]
@@ -130,7 +131,8 @@ class JaxTrainer(ModelTrainer):
         fit.
         """
         began_at = time.perf_counter()
-        indices, few = [], list[TrainingResult | UserError]()
+        indices = []
+        few = list[TrainingResult | UserError]()
         for job in jobs:
             try:
                 indices.append(self._indices_of(job.client))
@@ -177,7 +179,9 @@ class JaxTrainer(ModelTrainer):
         purpose: Purpose = "order",
     ) -> list[TrainingResult | UserError]:
         """Run local trainings of these clients of the bundle, from these weights."""
-        lanes, shape, shares = bundle.lanes, bundle.shape, self._shares and purpose == "order"
+        lanes = bundle.lanes
+        shape = bundle.shape
+        shares = self._shares and purpose == "order"
         jobs, mine = bundle.of_lanes(which)
         layouts, seeds = self._drawing.orders(self._streams(jobs), mine, shape, purpose)
         weights, others = self._split(bundle.filled(wholes), seeds, shares)
@@ -214,7 +218,8 @@ class JaxTrainer(ModelTrainer):
         """
         job = Job(first_usable_client(self.task), 0, state={})
         mine = self.task.client_indices(job.client)
-        base, shape = self.initial(), self._drawing.shape(len(mine), None)
+        base = self.initial()
+        shape = self._drawing.shape(len(mine), None)
         layouts, seeds = self._drawing.orders(self._streams([job]), [mine], shape, "order")
         turn = self._turn_of(base, job, len(mine))
         (given,) = called([turn], lambda _, turn: self._before(turn), lambda *_: [base])
@@ -297,7 +302,8 @@ class JaxTrainer(ModelTrainer):
         shares: whether all clients start with the same parameters. All other arrays have an axis
         for the lanes.
         """
-        names, cut = [*self._spec], len(self._parameters)
+        names = [*self._spec]
+        cut = len(self._parameters)
         weights = [
             wholes[0][name] if shares else np.stack([whole[name] for whole in wholes])
             for name in names[:cut]
@@ -320,7 +326,8 @@ class JaxTrainer(ModelTrainer):
         count = len(indices) - (len(indices) % size if self._whole else 0)
         shape = shape_of(count, 1, size, self._padded)
         rows = Layout(*(a[0] for a in layout([indices[:count]], shape)))
-        arrays, cut = [weights[name] for name in self._spec], len(self._parameters)
+        arrays = [weights[name] for name in self._spec]
+        cut = len(self._parameters)
         seeds = [np.asarray(v.value) for v in self._generators]
         others = [*arrays[cut:], *seeds, *self._carried]
         run = self._compiled.evaluation(shape, part)

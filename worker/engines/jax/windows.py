@@ -59,7 +59,8 @@ def _of_all_channels(
 
     def beside(x: Any) -> Any:
         """Returns an array with all columns of each window, but only one of its rows."""
-        window, distances = (1, 1, *columns, 1), (1, 1, *strides[1:], 1)
+        window = (1, 1, *columns, 1)
+        distances = (1, 1, *strides[1:], 1)
         return jnp.stack(parts(x, window, distances, (1, 1, *steps[1:], 1)), 1)
 
     size = jax.eval_shape(beside, x).shape[3:]
@@ -72,7 +73,8 @@ def _of_all_channels(
         return lax.dynamic_slice_in_dim(x, row, reach)[:: steps[0]].reshape(-1, places)
 
     def forward(x: Any, kernel: Any) -> Any:
-        taken, weights = beside(x), kernel.reshape(-1, filters).T
+        taken = beside(x)
+        weights = kernel.reshape(-1, filters).T
 
         def of_row(_: None, row: Any) -> tuple[None, Any]:
             return None, product(weights, windows(taken, row))
@@ -87,7 +89,8 @@ def _of_all_channels(
         back = jax.linear_transpose(beside, like)
 
         def of_row(sums: Any, inputs: Any) -> tuple[Any, None]:
-            (of_x, of_weights), (row, gradient) = sums, inputs
+            (of_x, of_weights) = sums
+            (row, gradient) = inputs
             of_weights += product(windows(taken, row), gradient.T)
             more = product(weights, gradient)
             (more,) = back(more.reshape(height, *taken.shape[1:]))
@@ -119,7 +122,9 @@ def _by_channel(x: Any, kernel: Any, strides: Sequence[int], steps: Sequence[int
     def along(sizes: Sequence[int], other: int = 1) -> tuple[int, ...]:
         return (sizes[0], other, *sizes[1:], other)
 
-    window, strides, steps = along(kernel.shape[:-2]), along(strides), along(steps)
+    window = along(kernel.shape[:-2])
+    strides = along(strides)
+    steps = along(steps)
 
     def weighted(x: Any, weights: Any, strides: Sequence[int]) -> Any:
         shape = (-1, *[1] * (x.ndim - 2))
@@ -156,7 +161,8 @@ def greatest(x: Any, window: Sequence[int], strides: Sequence[int]) -> Any:
     The arguments have one number for each axis of ``x``. The function handles one row of the result
     after the other. Otherwise, XLA would compute all values again for the gradient.
     """
-    height, stride = window[0], strides[0]
+    height = window[0]
+    stride = strides[0]
     rows = np.arange(0, x.shape[0] - height + 1, stride)
 
     def forward(x: Any) -> Any:
@@ -173,7 +179,8 @@ def greatest(x: Any, window: Sequence[int], strides: Sequence[int]) -> Any:
         return found, place
 
     def backward(known: Any, gradient: Any) -> Any:
-        place, shape = known, x.shape
+        place = known
+        shape = x.shape
         taken = (height, *shape[1:])
 
         def of_row(of_x: Any, inputs: Any) -> tuple[Any, None]:

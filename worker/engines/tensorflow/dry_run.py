@@ -100,7 +100,8 @@ def try_out(
         travel = None if experiment.weights is None else Travel(experiment.weights, model)
         check_travels(model, travel, 2 if experiment.aggregation.strategy == "scaffold" else 1)
         advise(task, model, experiment)
-    own_step, own_test = has_own(model, "train_step"), has_own(model, "test_step")
+    own_step = has_own(model, "train_step")
+    own_test = has_own(model, "test_step")
     if isinstance(task, StreamedTask) and (own_step or own_test):
         raise UserError(NO_STREAM)
     if not own_step or not model.compiled:

@@ -45,7 +45,8 @@ class FedDyn(Algorithm):
     def after(self, turn: Turn, local: Tensors) -> After:
         """Update g_k, which the client keeps: g_k <- g_k - alpha (theta_k - theta_base)."""
         alpha = float(turn.base["feddyn/alpha"].item())
-        base, moved = group("trainable", turn.base), group("trainable", local)
+        base = group("trainable", turn.base)
+        moved = group("trainable", local)
         following: list[Array] = []
         for g, start, end in zip(_kept(turn), base, moved, strict=True):
             path = np.asarray(end, np.float64) - np.asarray(start, np.float64)

@@ -28,7 +28,8 @@ def norm(table: TrainingTable, steps: int) -> float:
     """Returns ||a||_1, the amount of local work, for ``steps`` steps of SGD with the table's
     momentum and proximal term.
     """
-    rho, pull = table.momentum, table.learning_rate * (table.proximal_mu or 0.0)
+    rho = table.momentum
+    pull = table.learning_rate * (table.proximal_mu or 0.0)
     moved = velocity = total = 0.0  # in units of eta
     for step in range(steps):
         gradient = (1.0 if step == 0 else 0.0) - pull * moved

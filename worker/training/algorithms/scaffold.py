@@ -54,7 +54,8 @@ class Scaffold(Algorithm):
         if turn.plan.asks == "control-variate-I":
             following = turn.full_gradient()
         else:
-            x, y = group("trainable", turn.base), group("trainable", local)
+            x = group("trainable", turn.base)
+            y = group("trainable", local)
             length = turn.steps * turn.plan.training.learning_rate
             following = along_the_path(own, c, x, y, length)
         changes = [np.subtract(a, b) for a, b in zip(following, own, strict=True)]
@@ -63,7 +64,8 @@ class Scaffold(Algorithm):
 
 def _variates(turn: Turn) -> tuple[list[Array], list[Array]]:
     """Returns c and c_i."""
-    x, c = group("trainable", turn.base), group("control", turn.base)
+    x = group("trainable", turn.base)
+    c = group("control", turn.base)
     state = turn.state
     own = c if state is None else group("control", state) or [np.zeros_like(a) for a in c]
     if not len(x) == len(c) == len(own):

@@ -26,7 +26,8 @@ from fluffle.schemas import UserError
 from fluffle.schemas.run_status import RunStatus, glimpse_of
 
 #: The time between two looks at the queues, and between two attempts to connect.
-_LOOK_S, _AGAIN_S = 2.0, 3.0
+_LOOK_S = 2.0
+_AGAIN_S = 3.0
 #: The pause after a refusal, because each refusal adds a line to the broker's log.
 _REFUSED_S = 30.0
 #: How soon the thread notices that it should end.
@@ -72,17 +73,25 @@ class Onlooker:
         with self._lock:
             live = self._glimpse
             found: dict[str, Any] = {
-                **{"kind": "federation", "label": self.label, "name": self.label},
+                "kind": "federation",
+                "label": self.label,
+                "name": self.label,
                 "broker": {**self._broker, "unseen": self._missing()},
                 "depths": dict(self._depths),
-                **{"live": None, "status": "", "version": -1, "of_versions": 0, "run_id": ""},
-                **{"curves": curves_of(self._points), "run_started": 0.0},
+                "live": None,
+                "status": "",
+                "version": -1,
+                "of_versions": 0,
+                "run_id": "",
+                "curves": curves_of(self._points),
+                "run_started": 0.0,
             }
             if live is not None:
                 found |= {
                     "live": for_page(live, shift_s=self._heard_at - live.at),
                     "status": live.ended or "running",
-                    **{"version": live.version, "of_versions": live.of_versions},
+                    "version": live.version,
+                    "of_versions": live.of_versions,
                     "run_id": live.run_id,
                 }
             return found
@@ -139,7 +148,8 @@ class Onlooker:
 
     def _subscribe(self, session: Session) -> BlockingChannel:
         """Subscribe to the status stream from its start, so that curves show earlier minutes."""
-        channel, began = session.connection.channel(), time.monotonic()
+        channel = session.connection.channel()
+        began = time.monotonic()
         channel.add_on_cancel_callback(lambda _frame: channel.close())  # the stream was deleted
 
         def on_message(

@@ -30,7 +30,8 @@ from fluffle.schemas import UserError
 ADDRESS = "127.0.0.1"
 HOSTS = (ADDRESS, "localhost")
 #: In seconds: the time between two looks at the runs, and between two events if nothing changes.
-_EVERY_S, _QUIET_S = 1.0, 10.0
+_EVERY_S = 1.0
+_QUIET_S = 10.0
 #: How soon a stream notices that the server should end.
 _NOTICE_S = 0.2
 #: The maximum number of open pages. Further pages get an error and can try again later.
@@ -104,12 +105,14 @@ class LiveServer:
 
     async def _changes(self, label: str | None) -> AsyncIterator[str]:
         """Yield an event for every change, with the full state, so missed events do not matter."""
-        last, sent_at = "", 0.0
+        last = ""
+        sent_at = 0.0
         while not self._server.should_exit:
             state = await run_in_threadpool(self._runs.state, label)
             text = json.dumps(state, allow_nan=False)
             if text != last or time.monotonic() - sent_at >= _QUIET_S:
-                last, sent_at = text, time.monotonic()
+                last = text
+                sent_at = time.monotonic()
                 # The page computes ages with this time, because the browser's clock may differ.
                 yield f"data: {json.dumps({'now': time.time()})[:-1]}, {text[1:]}\n\n"
             until = time.monotonic() + _EVERY_S

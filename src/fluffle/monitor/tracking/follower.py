@@ -38,10 +38,12 @@ def points_of(row: Row) -> Iterator[Point]:
     for name, value in row.items():
         if name in _NO_POINTS or value is None:
             continue
-        group, short = "run" if name in _OF_RUN else "evaluation", name
+        group = "run" if name in _OF_RUN else "evaluation"
+        short = name
         for prefix, other in _GROUPS.items():
             if name.startswith(prefix):
-                group, short = other, name.removeprefix(prefix)
+                group = other
+                short = name.removeprefix(prefix)
         yield Point(f"{group}/{short}", row["version"], float(value), row["made_at"])
 
 
@@ -99,7 +101,8 @@ class Follower:
             return
         try:
             with opened(self._folder) as ledger:
-                rows, meta = history(ledger, self._from), ledger.meta
+                rows = history(ledger, self._from)
+                meta = ledger.meta
         except NoRun:  # the run begins later
             return
         self._status = meta["status"]

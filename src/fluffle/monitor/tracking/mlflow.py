@@ -19,7 +19,9 @@ from fluffle.monitor.tracking.tracker import About, Point, scalars, without_cred
 from fluffle.schemas import UserError
 
 #: MLflow's limits: metrics and parameters in one request, and characters in a parameter's value.
-_METRICS, _PARAMETERS, _LENGTH = 1000, 100, 500
+_METRICS = 1000
+_PARAMETERS = 100
+_LENGTH = 500
 #: What MLflow refuses in a metric's name, such as the brackets of "F1 (macro)".
 _REFUSED = re.compile(r"[^/\w.\- ]")
 #: The tag with the run's id, by which a resumed run finds its MLflow run.
@@ -45,7 +47,8 @@ class MLflow:
         """Continue the MLflow run that belongs to this run. If there is no MLflow run yet, create
         one, in the MLflow experiment that has the name of Fluffle's experiment.
         """
-        client, name = self._client, about.experiment.experiment.name
+        client = self._client
+        name = about.experiment.experiment.name
         known = client.get_experiment_by_name(name)
         experiment = known.experiment_id if known else client.create_experiment(name)
         ours = f"tags.`{RUN_ID}` = '{about.run_id}'"

@@ -49,8 +49,13 @@ class WandB:
             mode="offline",
             # No code, machine data or output: the run folder has them.
             settings=wandb.Settings(
-                **{"silent": True, "console": "off", "disable_git": True, "disable_code": True},
-                **{"x_disable_stats": True, "x_disable_meta": True, "x_save_requirements": False},
+                silent=True,
+                console="off",
+                disable_git=True,
+                disable_code=True,
+                x_disable_stats=True,
+                x_disable_meta=True,
+                x_save_requirements=False,
             ),
         )
         self._run.define_metric(STEP, hidden=True)

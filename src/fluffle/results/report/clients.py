@@ -14,11 +14,14 @@ from fluffle.results.report import style
 from fluffle.results.report.data import Floats, Ints, RunData, TurnTimes
 
 #: The most rows and columns of a heat map. With more clients or versions, several share a cell.
-_ROWS, _COLUMNS = 80, 60
+_ROWS = 80
+_COLUMNS = 60
 #: Up to this many clients, the axis shows their names.
 _NAMED = 15
 #: The largest number of lanes, turns and versions in a timeline.
-_LANES, _TURNS, _VERSIONS = 24, 300, 60
+_LANES = 24
+_TURNS = 300
+_VERSIONS = 60
 _GROUPS = 10
 #: The lowest accuracy of all clients.
 _WORST = "client_accuracy_worst"
@@ -31,7 +34,8 @@ def response_times(runs: list[RunData]) -> Figure:
         raise style.Empty("no update has arrived yet")
     maps = [_cells(run) for run in shown]
     values = np.concatenate([cells[np.isfinite(cells)] for cells, _ in maps])
-    low, high = float(values.min()), float(values.max())
+    low = float(values.min())
+    high = float(values.max())
     skewed = low > 0 and high > 10 * low
     norm = LogNorm(low, high) if skewed else Normalize(0, high)
     highest = 2.6 if len(shown) < 3 else 1.7  # several panels have to fit on a page
@@ -41,8 +45,11 @@ def response_times(runs: list[RunData]) -> Figure:
     for axes, run, (cells, names) in zip(panels, shown, maps, strict=True):
         last = run.updates.base_version.max() + 1
         image = axes.imshow(
-            *[np.ma.masked_invalid(cells)],
-            **{"aspect": "auto", "interpolation": "nearest", "cmap": style.HEAT, "norm": norm},
+            np.ma.masked_invalid(cells),
+            aspect="auto",
+            interpolation="nearest",
+            cmap=style.HEAT,
+            norm=norm,
             extent=(-0.5, last - 0.5, len(cells) - 0.5, -0.5),
         )
         axes.set_facecolor(style.NOTHING)
@@ -180,7 +187,8 @@ def _bars(axes: Axes, turns: TurnTimes, who: NDArray[np.str_], until_s: float, b
     gap = until_s * 0.002
     for outcome, (_, fill) in _OUTCOMES.items():
         chosen = (turns.outcome == outcome) & np.isin(turns.client, who) & (turns.start_s < until_s)
-        start, end = turns.start_s[chosen], turns.end_s[chosen]
+        start = turns.start_s[chosen]
+        end = turns.end_s[chosen]
         drawn = np.maximum(end - start - gap, gap)
         rows = [lane[client] for client in turns.client[chosen]]
         axes.barh(rows, drawn / by, 0.72, left=start / by, color=fill, linewidth=0)
@@ -222,7 +230,8 @@ def _cells(run: RunData) -> tuple[Floats, NDArray[np.str_]]:
     """
     names, rank = _by_speed(run.updates.client, run.updates.response_s)
     versions = int(run.updates.base_version.max()) + 1
-    rows, columns = min(len(names), _ROWS), min(versions, _COLUMNS)
+    rows = min(len(names), _ROWS)
+    columns = min(versions, _COLUMNS)
     row = rank * rows // len(names)
     column = run.updates.base_version * columns // versions
     cells = _means(row * columns + column, run.updates.response_s, rows * columns)

@@ -36,7 +36,8 @@ def worker_hours(run: RunData, until_s: Floats) -> Floats:
     began_s = np.maximum(0.0, sent_s - run.updates.response_s[counted])
     total = np.zeros(np.shape(until_s))
     for worker in np.unique(workers):
-        first, last = began_s[workers == worker].min(), sent_s[workers == worker].max()
+        first = began_s[workers == worker].min()
+        last = sent_s[workers == worker].max()
         total += np.clip(until_s, first, last) - first
     return total / 3600
 

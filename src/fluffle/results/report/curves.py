@@ -8,7 +8,7 @@ evaluations are interpolated.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 import numpy as np
@@ -111,8 +111,17 @@ def metric_label(name: str) -> str:
     return part + name.replace("_", " ")
 
 
-def band(series: Series, x_of: X, name: str) -> tuple[Floats, Floats, Floats]:
-    """For a series, returns x, and a metric's mean and standard deviation (0 for a single run)."""
+class Band(NamedTuple):
+    """A metric over the runs of a series."""
+
+    x: Floats
+    mean: Floats
+    #: The standard deviation; 0 for a single run.
+    spread: Floats
+
+
+def band(series: Series, x_of: X, name: str) -> Band:
+    """Returns the curve of a metric, with its spread between the runs of a series."""
     curves = []
     for run in series.runs:
         version, y = run.evaluations.measured(name)
@@ -120,13 +129,14 @@ def band(series: Series, x_of: X, name: str) -> tuple[Floats, Floats, Floats]:
             curves.append((x_of(run)[version], y))
     if len(series.runs) == 1 or not curves:
         x, y = curves[0] if curves else (np.zeros(0), np.zeros(0))
-        return x, y, np.zeros_like(y)
-    low, high = max(x[0] for x, _ in curves), min(x[-1] for x, _ in curves)
+        return Band(x, y, np.zeros_like(y))
+    low = max(x[0] for x, _ in curves)
+    high = min(x[-1] for x, _ in curves)
     x = np.unique(np.concatenate([x for x, _ in curves]))
     x = x[(x >= low) & (x <= high)]
     values = np.array([np.interp(x, *curve) for curve in curves])
     spread = values.std(axis=0, ddof=1) if len(values) > 1 else np.zeros(len(x))
-    return x, values.mean(axis=0), spread
+    return Band(x, values.mean(axis=0), spread)
 
 
 def ends(series: Series, x_of: X, name: str) -> tuple[Floats, Floats]:
@@ -142,8 +152,9 @@ def ends(series: Series, x_of: X, name: str) -> tuple[Floats, Floats]:
 
 def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Figure:
     series = series_of(runs)
-    differ = len({len(one.runs) for one in series}) > 1
-    labels = [one.label + f" ({len(one.runs)} seeds)" * differ for one in series]
+    labels = [one.label for one in series]
+    if len({len(one.runs) for one in series}) > 1:
+        labels = [f"{one.label} ({len(one.runs)} seeds)" for one in series]
     shown = labels if len(series) > 1 or are_groups(series) else []
     figure = style.NotebookFigure(
         figsize=(style.COLUMN, 0.35 + 1.75 * len(names)), layout="constrained"
@@ -158,7 +169,8 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
             if len(x) < 2:
                 drawn.append(_draw_ends(axes, *ends(one, x_of, name), by, index))
                 continue
-            first, step = index * len(x) // (_MARKERS * len(series)), max(1, len(x) // _MARKERS)
+            first = index * len(x) // (_MARKERS * len(series))
+            step = max(1, len(x) // _MARKERS)
             axes.plot(x, mean * by, markevery=(first, step), **_marker(index), **style.line(index))
             if len(one.runs) > 1 and len(series) > _BANDS:
                 at = slice(first, None, step)
@@ -166,10 +178,12 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
                 at_markers = (x[at], mean[at] * by, spread[at] * by)
                 axes.errorbar(*at_markers, ecolor=style.colour(index), **look)
             elif len(one.runs) > 1:
-                low, high = (mean - spread) * by, (mean + spread) * by
+                low = (mean - spread) * by
+                high = (mean + spread) * by
                 axes.fill_between(x, low, high, color=style.colour(index), alpha=0.14, linewidth=0)
             drawn += [mean, mean + spread]
-        axes.set_ylabel(metric_label(name) + " (%)" * (name in ACCURACIES))
+        unit = " (%)" if name in ACCURACIES else ""
+        axes.set_ylabel(metric_label(name) + unit)
         axes.set_xlim(left=0)
         axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10]))
         axes.xaxis.set_major_formatter(style.PLAIN)

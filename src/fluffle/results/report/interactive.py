@@ -26,17 +26,22 @@ from fluffle.results.report.series import Series, series_of
 from fluffle.results.report.style import GRID, INK, LINES, MUTED, colour, line
 
 INTERACTIVE = "interactive.html"
-_WIDTH, _HEIGHT = 430, 290
+_WIDTH = 430
+_HEIGHT = 290
 #: The size of a letter, a line sample and a row in the legend, in pixels.
-_LETTER, _SAMPLE, _ROW = 8, 50, 24
+_LETTER = 8
+_SAMPLE = 50
+_ROW = 24
 #: Metrics are side by side; the horizontal axes change from row to row.
-_METRICS, _BY = 3, ("time", "updates", "bytes")
+_METRICS = 3
+_BY = ("time", "updates", "bytes")
 _DASHES = dict(zip(LINES, ("solid", "dashed", "dashdot", "dotted"), strict=True))
 
 
 def write_interactive(runs: Sequence[RunData], title: str, out: Path) -> Path | None:
     """Write the interactive page. Returns the page's path; None if no metric was measured."""
-    series, page = series_of(runs), out / INTERACTIVE
+    series = series_of(runs)
+    page = out / INTERACTIVE
     metrics = curves_in(runs)[:_METRICS]
     if not metrics:
         page.unlink(missing_ok=True)  # from an earlier report
@@ -109,8 +114,10 @@ def _plot(
         active_drag="box_zoom",
         output_backend="canvas",
     )
-    plot.grid.grid_line_color, plot.outline_line_color = GRID, None
-    plot.axis.axis_label_text_font_style, plot.axis.axis_line_color = "normal", MUTED
+    plot.grid.grid_line_color = GRID
+    plot.outline_line_color = None
+    plot.axis.axis_label_text_font_style = "normal"
+    plot.axis.axis_line_color = MUTED
     points_of_all: list[Any] = []
     for index, one in enumerate(series):
         x, mean, spread = band(one, x_of, name)
@@ -132,7 +139,8 @@ def _plot(
         drawn[index] += [path, points]
         points_of_all.append(points)
     seen = [("", "@label"), (x_label, "@x{0,0.[00]}"), (name, "@y{0.0000}")]
-    seen += [("± over seeds", "@sd{0.0000}")] if any(len(s.runs) > 1 for s in series) else []
+    if any(len(s.runs) > 1 for s in series):
+        seen.append(("± over seeds", "@sd{0.0000}"))
     plot.add_tools(HoverTool(renderers=points_of_all, tooltips=seen))
     target = target_of(list(runs))
     if name in ACCURACIES and target is not None:

@@ -38,7 +38,8 @@ class Empty(Exception):
 #: Two widths in inches: of one text column in LaTeX's class article (8 cm, among the narrowest),
 #: and of both columns together. Figures have one of these widths, so their text is as large as a
 #: caption.
-COLUMN, WIDTH = 3.17, 6.9
+COLUMN = 3.17
+WIDTH = 6.9
 INK, MUTED, GRID, NOTHING = "#1a1a1b", "#6b6b6c", "#dedede", "#ededee"
 #: The background of saved figures.
 WHITE = "#ffffff"
@@ -112,7 +113,8 @@ def line(index: int) -> dict[str, Any]:
 
 
 #: In a legend, in inches: the height of a row, and the width of a line sample with its distances.
-_ROW, _HANDLE = 0.15, 0.42
+_ROW = 0.15
+_HANDLE = 0.42
 
 
 def legend_above(
@@ -136,7 +138,10 @@ def legend_above(
         drawn,
         loc="outside upper left",
         ncols=columns,
-        **{"borderaxespad": 0.2, "columnspacing": 1.0, "handlelength": 2.4, "handletextpad": 0.5},
+        borderaxespad=0.2,
+        columnspacing=1.0,
+        handlelength=2.4,
+        handletextpad=0.5,
     )
     for text, label in zip(legend.get_texts(), labels, strict=True):
         text.set_text(label)

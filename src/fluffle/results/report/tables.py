@@ -124,7 +124,8 @@ def comparison(runs: list[RunData]) -> tuple[str, list[tuple[str, str, str, str]
     series with a 95 % confidence interval, p, and the number of common seeds. There are no rows if
     no series has two seeds, or if SciPy is not installed.
     """
-    series, metric = series_of(runs), main_metric(runs)
+    series = series_of(runs)
+    metric = main_metric(runs)
     if not are_groups(series) or len(series) < 2:
         return metric, []
     by, unit = (100, " points") if metric == "accuracy" else (1, "")
@@ -138,7 +139,8 @@ def comparison(runs: list[RunData]) -> tuple[str, list[tuple[str, str, str, str]
             rows.append((other.label, "–", "–", "fewer than two common seeds"))
             continue
         value, half, p, seeds = found
-        value, half = value * by, half * by
+        value = value * by
+        half = half * by
         sure = f"{value:+.3g}{unit} [{value - half:+.3g}, {value + half:+.3g}]"
         rows.append((other.label, sure, "below 0.001" if p < 0.001 else f"{p:.2g}", str(seeds)))
     return metric, rows
@@ -181,7 +183,9 @@ def _others(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
 
 
 def _statuses(series: Series) -> str:
-    texts = [run.status + f": {run.detail}" * (run.status == "failed") for run in series.runs]
+    texts = [
+        f"failed: {run.detail}" if run.status == "failed" else run.status for run in series.runs
+    ]
     counts = Counter(texts)
     if len(counts) == 1:
         return texts[0]
