@@ -8,5 +8,5 @@ import pytest
 
 
 def deeper(*values: Any) -> Any:
-    """A case that only ``make test-thorough`` runs, because another case checks the same promise."""
+    """A case that ``make test`` leaves out, because another case checks the same promise."""
     return pytest.param(*values, marks=pytest.mark.thorough)
