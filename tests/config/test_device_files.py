@@ -79,6 +79,7 @@ def test_a_table_is_the_same_as_spreadsheets_write_it(tmp_path: Path, content: b
         ("trace", "", "is not a CSV file with the columns"),
         ("hardware", "root:x:0:0:secret:/root:/bin/bash\n", "is not a CSV file of devices"),
         ("hardware", "latency_s\nsecret\n", "line 2 of"),
+        ("hardware", "name,latency_s\nsecret,1\nTotal,1\n", "is a total, not a device"),
         ("hardware", "latency_s,secret\n1,2\n", "column 2 of"),
         ("hardware", "latency_s,upload_bytes_per_sec\n1,fast\n", "column 2 of"),
         ("hardware", "latency_s\n-1\n", "line 2 of"),

@@ -449,7 +449,7 @@ class Column:
         if arrow.is_text(first) and arrow.has_codes(first):
             code = next(filter(_CODE.fullmatch, compute.utf8_trim_whitespace(first).to_pylist()))
             self._note(f"{code} is read as {int(code)}")
-        if len(array) and np.abs(array).max() >= _EXACT:
+        if len(array) and float(np.abs(array).max()) >= _EXACT:
             with suppress(pa.ArrowInvalid):
                 exact = np.unique(self._cells.cast(pa.int64()).to_numpy())
                 same = np.flatnonzero(np.diff(arrow.single(exact)) == 0)

@@ -9,14 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.worker.files import arrow, cells
-from fluffle.worker.files.sheets import Sheet
+from fluffle.worker.files.sheets import TOTAL, Sheet
 
-_TOTAL = re.compile(
-    r"(?:(?:grand|overall) )?totals?|sum|average|mean|summe|gesamt(?:summe|ergebnis)?|mittelwert"
-    r"|durchschnitt|somme|moyenne|totale|media|suma|totaal|gemiddelde|итого|всего|合计|总计|合計|평균|합계"
-    r"|total g[eé]n[eé]ral|totale complessivo|eindtotaal",
-    re.IGNORECASE,
-)
 #: Labels of rows that sum up the group of rows above, such as ``north Total``.
 _SUM = "(?:sub|zwischen)?(?:totals?|totale|totaal|ergebnis|summe)"
 _SUBTOTAL = rf"(?i)^{_SUM}\b|\b{_SUM}\W*$"
@@ -24,7 +18,7 @@ _SUBTOTAL = rf"(?i)^{_SUM}\b|\b{_SUM}\W*$"
 #: Names of statistics. Some of these names, such as Max, are also names of people. So a single row
 #: with such a name counts as an example. Only several such rows count as statistics.
 _STATISTIC = re.compile(
-    rf"{_TOTAL.pattern}|min(?:imum)?|max(?:imum)?|median|(?:std|sd|stdev|standard deviation)"
+    rf"{TOTAL.pattern}|min(?:imum)?|max(?:imum)?|median|(?:std|sd|stdev|standard deviation)"
     r"|standardabweichung|count|anzahl",
     re.IGNORECASE,
 )
@@ -203,7 +197,7 @@ def _is_total(sheet: Sheet, rows: NDArray[np.int64]) -> bool:
     first = _cells(sheet, rows[0])
     last = _cells(sheet, rows[-1])
     label = next((place for place, cell in enumerate(last) if cell), 0)
-    if not _TOTAL.fullmatch(_label(last)):
+    if not TOTAL.fullmatch(_label(last)):
         return False
     if arrow.bare(sheet.columns[label], last[label]).sum() > 1:
         return False  # the word occurs in other rows, too

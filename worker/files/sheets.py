@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -16,6 +17,13 @@ from fluffle.worker.tasks.declared import ClassOrder, check_class_order
 _ABOVE = 100
 #: The remedy for text that is not in UTF-8.
 ENCODE = "save the file as UTF-8, or name its encoding, such as encoding='cp1252'"
+#: Labels of a row that sums up the rows above it.
+TOTAL = re.compile(
+    r"(?:(?:grand|overall) )?totals?|sum|average|mean|summe|gesamt(?:summe|ergebnis)?|mittelwert"
+    r"|durchschnitt|somme|moyenne|totale|media|suma|totaal|gemiddelde|итого|всего|合计|总计|合計|평균|합계"
+    r"|total g[eé]n[eé]ral|totale complessivo|eindtotaal",
+    re.IGNORECASE,
+)
 
 TargetKind = Literal["classes", "numbers"]
 

@@ -28,6 +28,7 @@ from fluffle.schemas.device_tables import (
     text_of,
 )
 from fluffle.worker.files.cells import Unclear, evidence, plain
+from fluffle.worker.files.sheets import TOTAL
 
 _MAX_BYTES = 32 * MIB
 _DELIMITERS = (",", ";", "\t")
@@ -81,6 +82,9 @@ def _hardware(key: str, path: Path) -> str:
                 f"{key}: column {place + 1} of {path} is none of {known}. Correct its header. If "
                 "it has the devices' names, call it name."
             )
+    for line, cells in table.rows.items():
+        if any(TOTAL.fullmatch(cell.strip()) for cell in cells):
+            raise UserError(f"{key}: line {line} of {path} is a total, not a device. Remove it.")
     rows = _numbers(key, path, table, HARDWARE_COLUMNS)
     return _text(key, path, rows, lambda row: tuple((HARDWARE_COLUMNS | row).values()), is_device)
 
