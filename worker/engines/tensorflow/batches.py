@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from numbers import Number
+from typing import Any
 
 import numpy as np
 import tensorflow as tf
@@ -11,7 +13,7 @@ import tensorflow as tf
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Leaf, Nested, Tensor
-from fluffle.worker.tasks.structure import mapped
+from fluffle.worker.tasks.structure import count_of, mapped
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.weighting import weights_of
 
@@ -21,26 +23,51 @@ class Batches:
     share the examples.
     """
 
-    def __init__(self, task: Task, part: str) -> None:
-        """Raises: UserError if the examples cannot be tensors."""
-        examples = examples_of(task, part)
-        self._x, self._y = (mapped(partial(tensor, part=part), one) for one in examples)
-        weights = weights_of(task, examples) if part == "dataset" else None
-        self._weights = None if weights is None else tf.constant(weights)
+    def __init__(self, parts: tuple[Nested, ...], count: int) -> None:
+        #: The inputs x and the targets y. If examples have different weights, also the weights.
+        self.parts = parts
+        self._count = count
 
-    def take(self, indices: Tensor) -> tuple[Nested, ...]:
-        """Returns the inputs x and the targets y of these examples. If examples have different
-        weights, also returns the weights.
+    @staticmethod
+    def of(task: Task, part: str) -> Batches:
+        """Returns the examples of this method of the task. Raises: UserError if the examples cannot
+        be tensors.
         """
-        parts: tuple[Nested, ...] = (self._x, self._y)
-        if self._weights is not None:
-            parts = (*parts, self._weights)
-        return tuple(mapped(lambda tensor: tf.gather(tensor, indices), part) for part in parts)
+        examples = examples_of(task, part)
+        parts = [mapped(partial(tensor, part=part), one) for one in examples]
+        weights = weights_of(task, examples) if part == "dataset" else None
+        if weights is not None:
+            parts.append(tf.constant(weights))
+        return Batches(tuple(parts), count_of(examples.y))
+
+    def __len__(self) -> int:
+        return self._count
+
+    def each(self, function: Callable[[Any], Any]) -> tuple[Nested, ...]:
+        """Returns the function's result for each array, in the structure of ``parts``."""
+        return tuple(mapped(function, part) for part in self.parts)
+
+    def placed(self, indices: Tensor) -> Tensor:
+        """Returns the indices of an epoch in the form from which ``select`` takes slices."""
+        return indices
+
+    def select(self, indices: Tensor) -> Nested:
+        """Returns what a step needs to take these examples. Here, it needs only the indices."""
+        return indices
+
+    def take(self, selection: Nested) -> tuple[Nested, ...]:
+        """Returns the selected examples, in the structure of ``parts``."""
+        return self.each(lambda tensor: tf.gather(tensor, selection))
 
     def first(self, count: int) -> tuple[Nested, Nested]:
         """Returns (x, y) of the first examples."""
-        x, y = (mapped(lambda tensor: tensor[:count], part) for part in (self._x, self._y))
+        x, y = (mapped(lambda tensor: tensor[:count], part) for part in self.parts[:2])
         return x, y
+
+
+def size_of(selection: Nested) -> Tensor:
+    """Returns the number of examples in a selection or a batch."""
+    return tf.shape(tf.nest.flatten(selection)[-1])[0]
 
 
 def tensor(array: Leaf, part: str) -> Tensor:

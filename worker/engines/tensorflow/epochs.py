@@ -8,9 +8,20 @@ import tensorflow as tf
 
 from fluffle.worker.aliases import Tensor
 from fluffle.worker.engines.tensorflow.execution import Execution
+from fluffle.worker.engines.tensorflow.gpu import HOST
+from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution
+
+AnyExecution = Execution | GpuExecution
 
 #: The largest number of examples of a client. An int32 can contain twice this number.
 _MAX_EXAMPLES = 2**30
+
+
+def order_of(indices: Tensor, seed: Tensor, number: Tensor) -> Tensor:
+    """Returns the indices in the random order of epoch ``number``, the same on every device."""
+    with tf.device(HOST):
+        seed = tf.random.experimental.stateless_fold_in(seed, number)
+        return tf.random.experimental.stateless_shuffle(indices, seed, alg="philox")
 
 
 @dataclass(frozen=True)
@@ -25,29 +36,18 @@ class Epochs:
     #: A variable that ends the loop before the next batch as soon as it is true.
     stopped: tf.Variable | None = None
 
-    def mean(self, execution: Execution, indices: Tensor) -> Tensor:
+    def mean(self, execution: AnyExecution, indices: Tensor) -> Tensor:
         """Run one step for each batch of these examples. Returns the mean loss of the examples."""
         batch_size = min(self.batch_size, _MAX_EXAMPLES)
         total = tf.size(indices)
         if self.whole:
             total -= total % batch_size
-
-        def body(start: Tensor, loss: Tensor) -> tuple[Tensor, Tensor]:
-            end = tf.minimum(start + batch_size, total)
-            step = tf.cast(execution.step(indices[start:end]), tf.float32)
-            return end, loss + step * tf.cast(end - start, tf.float32)
-
-        _, loss = tf.while_loop(
-            lambda start, loss: self._unless_stopped(start < total),
-            body,
-            (0, tf.constant(0.0)),
-            parallel_iterations=1,
-        )
+        loss = execution.summed(indices, total, batch_size, self._unless_stopped)
         return loss / tf.cast(total, tf.float32)
 
     def shuffled(
         self,
-        execution: Execution,
+        execution: AnyExecution,
         indices: Tensor,
         seed: Tensor,
         number: Tensor,
@@ -58,12 +58,11 @@ class Epochs:
 
         examples: the number of examples to use. If it is None, all examples are used.
         """
-        seed = tf.random.experimental.stateless_fold_in(seed, number)
-        order = tf.random.experimental.stateless_shuffle(indices, seed, alg="philox")
+        order = order_of(indices, seed, number)
         return self.mean(execution, order if examples is None else order[:examples])
 
     def until(
-        self, end: Tensor, execution: Execution, indices: Tensor, seed: Tensor, number: Tensor
+        self, end: Tensor, execution: AnyExecution, indices: Tensor, seed: Tensor, number: Tensor
     ) -> Tensor:
         """Train the epochs from ``number`` up to, but not including, ``end``. Returns the number
         of the next epoch.

@@ -1,4 +1,4 @@
-"""Chooses the TensorFlow executor for a loop and its steps. Each training uses one core.
+"""Chooses the TensorFlow executor for a loop and its steps on a CPU. Each training uses one core.
 
 The default executor moves kernels between threads, which costs small models a third of their time.
 The single-threaded executor runs the kernels one by one in the calling thread. But only functions
@@ -6,10 +6,10 @@ on the default executor get oneDNN's kernels, with which convolutions and transf
 fast. For these models, each step is therefore a separate single-threaded function, and a loop on
 the default executor calls this function. All other models run single-threaded as a whole.
 
-The single-threaded executor supports only the CPU, and hangs or crashes on some graphs that call
-functions (``tf.function`` within a layer, ``tf.while_loop``). Graphs with such function calls use
-the default executor. If TensorFlow compiles parts of every graph, it adds such calls to all graphs,
-so all graphs use the default executor.
+The single-threaded executor hangs or crashes on some graphs that call functions (``tf.function``
+within a layer, ``tf.while_loop``). Graphs with such function calls use the default executor. If
+TensorFlow compiles parts of every graph, it adds such calls to all graphs, so all graphs use the
+default executor.
 """
 
 from __future__ import annotations
@@ -42,9 +42,7 @@ class Execution:
         function = tf.function(step, autograph=False, experimental_attributes=NOT_INLINED)
         traced = function.get_concrete_function(tf.TensorSpec([None], tf.int32))
         operations = traced.graph.get_operations()
-        single = not (
-            any(map(_calls, operations)) or _compiles() or tf.config.list_physical_devices("GPU")
-        )
+        single = not (any(map(_calls, operations)) or _compiles())
         #: Whether tracing another version of the step would take long.
         self.is_large = len(operations) > _SMALL
         kinds = {operation.type for operation in operations}
@@ -57,6 +55,28 @@ class Execution:
     def loop(self) -> AbstractContextManager[None]:
         """Use this context when the loop is compiled, and whenever it runs."""
         return tf.experimental.function_executor_type(self._loop)  # type: ignore[no-any-return]
+
+    def summed(
+        self, indices: Any, total: Any, batch_size: int, goes_on: Callable[[Any], Any]
+    ) -> Any:
+        """Run a step for each batch of the first ``total`` indices. Returns the sum of the losses
+        of these examples.
+
+        goes_on: takes whether examples are left, and returns whether to run the next step.
+        """
+
+        def body(start: Any, loss: Any) -> tuple[Any, Any]:
+            end = tf.minimum(start + batch_size, total)
+            step = tf.cast(self.step(indices[start:end]), tf.float32)
+            return end, loss + step * tf.cast(end - start, tf.float32)
+
+        _, loss = tf.while_loop(
+            lambda start, loss: goes_on(start < total),
+            body,
+            (0, tf.constant(0.0)),
+            parallel_iterations=1,
+        )
+        return loss
 
     def step(self, batch: Any) -> Any:
         """Train on this batch, inside the loop. Returns the loss of the batch."""

@@ -16,6 +16,7 @@ import tensorflow as tf
 
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Gradient, Tensor, Variable
+from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 
 _FIRST_SCALE, _GROWS_AFTER = 2.0**15, 2000
@@ -42,7 +43,7 @@ class LossScaled(LocalOptimizer):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._scale = tf.Variable(_FIRST_SCALE, trainable=False)
-        self._good = tf.Variable(0, trainable=False)
+        self._good = counter()
 
     def scaled(self, loss: Tensor) -> Tensor:
         """Returns the loss multiplied by the scale."""
@@ -72,7 +73,7 @@ class LossScaled(LocalOptimizer):
             grows = self._good.assign_add(1) >= _GROWS_AFTER
             larger = tf.where(tf.math.is_finite(self._scale * 2), self._scale * 2, self._scale)
             self._scale.assign(tf.where(grows, larger, self._scale))
-            return self._good.assign(tf.where(grows, 0, self._good))
+            return self._good.assign(tf.where(grows, tf.zeros_like(self._good), self._good))
 
         def leave_out() -> Tensor:
             self._scale.assign(self._scale / 2)

@@ -14,6 +14,7 @@ import tensorflow as tf
 
 from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Gradient, Tensor, Variable
+from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.training.keras_optimizers import build, of_keras
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ class FusedAdam(_Fused):
         super().__init__(table, variables)
         self._momentums = self._slots()
         self._velocities = self._slots()
-        self._step = tf.Variable(0, dtype=tf.int32, trainable=False)
+        self._step = counter()
         self.variables = [self._step, *self._momentums, *self._velocities]
 
     def apply(self, gradients: Sequence[Gradient]) -> None:

@@ -20,6 +20,8 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.aliases import Graph, Nested, Tensor, Variable
+from fluffle.worker.engines.tensorflow.epochs import order_of
+from fluffle.worker.engines.tensorflow.gpu import Gpu
 from fluffle.worker.engines.tensorflow.optimizers import OfKeras
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.keras_internals import trainable_when_built
@@ -41,11 +43,11 @@ class OwnStepTrainer(Trainer):
 
     adopts_plans = False
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: Plan, gpu: Gpu | None = None) -> None:
         """Raises: UserError if the plan has settings that a model's own ``train_step`` would
         ignore.
         """
-        super().__init__(plan)
+        super().__init__(plan, gpu)
         self._steps_itself = has_own(self._model, "train_step")
         if isinstance(self.task, StreamedTask):
             raise UserError(NO_STREAM)
@@ -72,7 +74,7 @@ class OwnStepTrainer(Trainer):
         self._model.reset_metrics()
         examples, logs = self._examples(part), dict[str, Any]()
         for batch in _batches(indices, self._whole or EVALUATION_BATCH, self._whole is not None):
-            logs = self._test_step(self._data(examples.take(batch)[:2]))
+            logs = self._test_step(self._data(examples.take(examples.select(batch))[:2]))
         return floats(logs)
 
     def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
@@ -86,12 +88,11 @@ class OwnStepTrainer(Trainer):
             variable.assign(value)
         examples, logs = self._examples("dataset"), dict[str, Any]()
         for number in range(self._epochs(job)):
-            seed = tf.random.experimental.stateless_fold_in(tf.constant(seeds[0]), number)
-            order = tf.random.experimental.stateless_shuffle(indices, seed, alg="philox")
+            order = order_of(indices, self._on_host(seeds[0]), number)
             self._model.reset_metrics()
             size = self.plan.training.batch_size
             for batch in _batches(order, size, self._whole is not None):
-                logs = self._train_step(self._data(examples.take(batch)))
+                logs = self._train_step(self._data(examples.take(examples.select(batch))))
         found = floats(logs)
         self._check_inputs("dataset", indices, found)
         return TrainingResult(self._named([v.value for v in self._weights]), len(indices), found)
@@ -111,6 +112,7 @@ class OwnStepTrainer(Trainer):
 
     def _compile(self) -> None:
         """Compile the model if ``model()`` has not compiled it."""
+        self._find_obstacle()
         if not self._model.compiled:
             compile_model(self.task, self._model, of_keras(self.plan.training))
             self._model.jit_compile = False  # on a CPU, compiling takes longer than it saves
@@ -119,7 +121,8 @@ class OwnStepTrainer(Trainer):
     def _optimizer_state(self) -> list[tuple[Variable, Tensor]]:
         """Returns each variable of the model's optimizers with its start (see ``OfKeras``)."""
         with BUILDING:
-            first = self._examples("dataset").take(tf.range(self._whole or 1))
+            examples = self._examples("dataset")
+            first = examples.take(examples.select(tf.range(self._whole or 1)))
             self._model.train_step(self._data(first))  # creates the optimizers' variables
             found: list[tuple[Variable, Tensor]] = []
             for optimizer in optimizers_of(self._model):

@@ -17,6 +17,7 @@ from fluffle.schemas.tensors import group, named
 from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow import optimizers
+from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.seeds import Purpose, optimizer_group
 
@@ -45,7 +46,7 @@ class LocalOptimizer:
             first = [tf.convert_to_tensor(v) for v in self._inner.variables]
             self._first = [value.numpy() for value in first]
             self._begins = [tf.Variable(value, trainable=False) for value in first]
-        self._step = tf.Variable(0, trainable=False)
+        self._step = counter()
         self._of_version = tf.Variable(1.0, trainable=False)
 
     @property

@@ -7,13 +7,17 @@ as in ``Trainer``.
 
 from __future__ import annotations
 
-from functools import cached_property
+from collections.abc import Callable
+from functools import cached_property, partial
 from typing import Any
 
 import tensorflow as tf
 
 from fluffle.schemas import Tensors
-from fluffle.worker.aliases import Graph, Tensor
+from fluffle.worker.aliases import Graph, Nested, Tensor
+from fluffle.worker.engines.tensorflow.batches import size_of
+from fluffle.worker.engines.tensorflow.gpu import HOST
+from fluffle.worker.engines.tensorflow.gpu_execution import GpuStep
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.batches import batched
 from fluffle.worker.tasks.task import StreamedTask
@@ -21,6 +25,9 @@ from fluffle.worker.training.algorithms.base import Batch
 from fluffle.worker.training.building import BUILDING, floats
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.seeds import Purpose, seeds_of
+
+#: Takes a batch, its size and a sum of losses. Trains on the batch, and returns the new sum.
+_Adding = Callable[[Nested, Tensor, Tensor], Tensor]
 
 
 class StreamingTrainer(Trainer):
@@ -42,8 +49,10 @@ class StreamingTrainer(Trainer):
         epochs = self._epochs(job)
         for number in range(epochs):
             ((seed, _),) = seeds_of(f"{seeds[0]}:{number}", 1)
-            stream = self.task.stream(client, int(seed) & 0x7FFFFFFF)
-            batches = iter(batched(stream, self.plan.training.batch_size, self._whole is not None))
+            with tf.device(HOST):
+                stream = self.task.stream(client, int(seed) & 0x7FFFFFFF)
+                size = self.plan.training.batch_size
+                batches = iter(batched(stream, size, self._whole is not None))
             if number == epochs - 1:
                 self._model.reset_metrics()
             loss, count = (last if number == epochs - 1 else early)(batches)
@@ -68,27 +77,69 @@ class StreamingTrainer(Trainer):
             optimizer.reset()
 
         def epoch(measured: bool) -> Graph:
-            def run(batches: Any) -> tuple[Tensor, Tensor]:
-                def body(_: Tensor, loss: Tensor, count: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-                    batch = batches.get_next_as_optional()
+            def step(examples: Nested) -> Tensor:
+                return self._step(Batch(*examples), measured, stage)
 
-                    def train() -> tuple[Tensor, Tensor]:
-                        examples = batch.get_value()
-                        size = tf.shape(tf.nest.flatten(examples[1])[0])[0]
-                        mean = self._step(Batch(*examples), measured, stage)
-                        added = tf.cast(mean, tf.float32) * tf.cast(size, tf.float32)
-                        return loss + added, count + size
+            # The streams of different clients may have different shapes.
+            loops: dict[tf.TypeSpec, Graph] = {}
 
-                    more = batch.has_value()
-                    return more, *tf.cond(more, train, lambda: (loss, count))
+            def run(batches: Any) -> Any:
+                spec = tf.type_spec_from_value(batches)
+                if spec not in loops:
+                    adding = self._adding(step, batches.element_spec)
+                    loops[spec] = tf.function(partial(_epoch, adding), autograph=False)
+                return loops[spec](batches)
 
-                start = tf.constant(True), tf.constant(0.0), tf.constant(0)
-                _, loss, count = tf.while_loop(
-                    lambda more, *_: more, body, start, parallel_iterations=1
-                )
-                return loss / tf.cast(tf.maximum(count, 1), tf.float32), count
-
-            return tf.function(run, autograph=False)
+            return run
 
         finish = tf.function(optimizer.finish, autograph=False)
-        return tf.function(begin, autograph=False), epoch(False), epoch(True), finish
+        last = epoch(True)
+        early = epoch(False) if self._gpu is None else last
+        return tf.function(begin, autograph=False), early, last, finish
+
+    def _adding(self, step: Callable[[Nested], Tensor], spec: Nested) -> _Adding:
+        """Returns a function that runs the step on the trainer's device.
+
+        spec: describes the stream's batches.
+        """
+        if self._gpu is None:
+
+            def adding(batch: Nested, size: Tensor, loss: Tensor) -> Tensor:
+                return loss + tf.cast(step(batch), tf.float32) * tf.cast(size, tf.float32)
+
+            return adding
+        full = self.plan.training.batch_size
+
+        def zeros(column: tf.TensorSpec) -> Tensor:
+            return tf.zeros([full, *column.shape[1:]], column.dtype)
+
+        with BUILDING:
+            on_gpu = GpuStep(step, spec)
+            if all(one.shape[1:].is_fully_defined() for one in tf.nest.flatten(spec)):
+                on_gpu.compile(tf.nest.map_structure(zeros, spec), self._obstacle)
+            else:
+                on_gpu.compile(None, "the stream's examples have different shapes")
+        return lambda batch, size, loss: tf.cond(
+            size == full, lambda: on_gpu.full(batch, loss), lambda: on_gpu.plain(batch, loss)
+        )
+
+
+def _epoch(adding: _Adding, batches: Any) -> tuple[Tensor, Tensor]:
+    """Train on all batches of an iterator. Returns the mean loss and the number of examples."""
+
+    def body(_: Tensor, loss: Tensor, count: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        with tf.device(HOST):
+            batch = batches.get_next_as_optional()
+            more = batch.has_value()
+
+        def train() -> tuple[Tensor, Tensor]:
+            with tf.device(HOST):
+                examples = batch.get_value()
+                size = size_of(examples)
+            return adding(examples, size, loss), count + size
+
+        return more, *tf.cond(more, train, lambda: (loss, count))
+
+    start = tf.constant(True), tf.constant(0.0), tf.constant(0)
+    _, loss, count = tf.while_loop(lambda more, *_: more, body, start, parallel_iterations=1)
+    return loss / tf.cast(tf.maximum(count, 1), tf.float32), count

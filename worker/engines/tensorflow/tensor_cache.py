@@ -44,6 +44,15 @@ class TensorCache:
             self._known.move_to_end(key)
             return self._known[key][1]
 
+    def instead_of(self, array: Array) -> Tensor:
+        """Returns the tensor that was made from this array, or else the array itself."""
+        with self._lock:
+            for arrays, tensors in self._known.values():
+                for known, tensor in zip(arrays, tensors, strict=True):
+                    if known is array:
+                        return tensor
+        return array
+
     def make(self, arrays: list[Array]) -> list[Tensor]:
         """Convert these arrays to tensors. The cache keeps the tensors only if the arrays are
         read-only.

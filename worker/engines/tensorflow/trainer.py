@@ -20,9 +20,12 @@ from numpy.typing import NDArray
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array, misfit, model_groups, spec
-from fluffle.worker.engines.tensorflow.batches import Batches
-from fluffle.worker.engines.tensorflow.epochs import Epochs
+from fluffle.worker.engines.tensorflow.batches import Batches, size_of
+from fluffle.worker.engines.tensorflow.epochs import AnyExecution, Epochs
 from fluffle.worker.engines.tensorflow.execution import Execution
+from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu, gpu_in_use
+from fluffle.worker.engines.tensorflow.gpu_batches import batches_for
+from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution, xla_obstacle
 from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
 from fluffle.worker.engines.tensorflow.internals import call_unchecked
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
@@ -46,7 +49,7 @@ from fluffle.worker.training.weight_groups import named_paths
 T = TypeVar("T")
 
 _bases = TensorCache()
-_tensors: WeakKeyDictionary[Task, dict[str, Batches]] = WeakKeyDictionary()
+_tensors: WeakKeyDictionary[Task, dict[tuple[str, Gpu | None], Batches]] = WeakKeyDictionary()
 #: Trainers with a compiled training, which other trainers reuse.
 _compiled: WeakSet[Trainer] = WeakSet()
 
@@ -54,16 +57,20 @@ _compiled: WeakSet[Trainer] = WeakSet()
 class Trainer(ModelTrainer):
     """Trains clients and evaluates a Keras model on TensorFlow. Each thread has its own trainer."""
 
-    def __init__(self, plan: Plan) -> None:
-        """Raises: UserError for models and plans that cannot be trained."""
+    def __init__(self, plan: Plan, gpu: Gpu | None = None) -> None:
+        """gpu: by default, the GPU that TensorFlow uses, if there is one.
+
+        Raises: UserError for models and plans that cannot be trained.
+        """
+        self._gpu = gpu or gpu_in_use()
         super().__init__(plan)
         self._weights = [*weights_of(self._model).values()]
         self._tables = tables_of(self._model)
         #: A TensorFlow variable that becomes true when the training should stop. None if the plan
         #: does not stop trainings.
-        self._stopped = None if plan.stops_beyond is None else tf.Variable(False, trainable=False)
+        self._stopped = None if plan.stops_beyond is None else _flag()
         #: The compiled evaluations, by part of the examples.
-        self._measuring: dict[str, tuple[Any, Execution]] = {}
+        self._measuring: dict[str, tuple[Any, AnyExecution]] = {}
         #: Whether the step that is being traced counts in the metrics.
         self._measured = False
         self._values = ValuesOfTurn(self._parameters)
@@ -77,8 +84,14 @@ class Trainer(ModelTrainer):
         )
 
     def _compile(self) -> None:
+        self._find_obstacle()
         if not self.has_own_steps:
             compile_model(self.task, self._model)
+
+    def _find_obstacle(self) -> None:
+        """Call this before the model is compiled again, because the user's choice is lost then."""
+        #: Why XLA must not compile the steps on a GPU, or "".
+        self._obstacle = "" if self._gpu is None else xla_obstacle(self._model)
 
     @property
     def has_own_steps(self) -> bool:
@@ -124,7 +137,7 @@ class Trainer(ModelTrainer):
         started = time.perf_counter()
         again: Tensors = {}
         turn = self._turn(base, job, again)
-        self._values.give(self._trying(lambda: self._algorithm.before(turn)))
+        self._give(self._trying(lambda: self._algorithm.before(turn)), base)
         self._local_optimizer.begin(job)
         trained = self._train(self._whole_of(base, job.state), job)
         trained.state = self._local_optimizer.kept()
@@ -132,6 +145,13 @@ class Trainer(ModelTrainer):
         ended.state |= again
         ended.seconds = time.perf_counter() - started
         return ended
+
+    def _give(self, given: Given, base: Tensors) -> None:
+        """Set the algorithm's arrays. Arrays of the global model are copied to a GPU only once."""
+        if given and self._gpu is not None and self._travel is None:
+            self._checked(base)
+            given = {name: [*map(_bases.instead_of, arrays)] for name, arrays in given.items()}
+        self._values.give(given)
 
     def _turn(self, base: Tensors, job: Job, again: Tensors) -> Turn:
         """Returns the turn for the algorithm.
@@ -141,7 +161,7 @@ class Trainer(ModelTrainer):
         """
 
         def local_training(start: Tensors, given: Given) -> Tensors:
-            self._values.give(given)
+            self._give(given, base)
             self._local_optimizer.begin(job, "again")
             local = self._train(self._whole_of(start), job, "again")
             again.update(self._local_optimizer.kept("again"))
@@ -157,13 +177,20 @@ class Trainer(ModelTrainer):
         function, execution = self._training
         counts = self._counts(len(indices), job)
         with execution.loop():
-            inputs = [tf.constant(indices, tf.int32), tf.constant(seeds), tf.constant(counts)]
+            inputs = [tf.constant(indices, tf.int32), self._on_host(seeds), tf.constant(counts)]
             # A usual call compares all inputs with the signature, which takes a sixth of a small
             # client's time. ``_checked`` has already compared the weights.
             values, metrics = call_unchecked(function, [*weights, *inputs])
         found = floats(metrics)
         self._check_inputs("dataset", indices, found)
         return TrainingResult(self._named(values), len(indices), found)
+
+    def _on_host(self, array: Array) -> Any:
+        """Returns a tensor that the host can read without waiting for a GPU."""
+        if self._gpu is None:
+            return tf.constant(array)
+        with tf.device(HOST):
+            return tf.constant(array)
 
     def _seeds(self, job: Job, purpose: Purpose) -> NDArray[np.int64]:
         """Returns the seed for the order of examples, and one for each generator of the model."""
@@ -214,7 +241,7 @@ class Trainer(ModelTrainer):
         return _bases.make(arrays)
 
     @cached_property
-    def _training(self) -> tuple[Any, Execution]:
+    def _training(self) -> tuple[Any, AnyExecution]:
         with BUILDING:
             if (other := self._twin) is not None:
                 function, execution = other._training
@@ -225,13 +252,15 @@ class Trainer(ModelTrainer):
             def step(batch: Any, measured: bool, stage: Stage) -> Any:
                 return self._step(Batch(*examples.take(batch)), measured, stage)
 
-            last = Execution(partial(step, measured=True, stage=self._stages[-1]))
+            def execution_of(measured: bool, stage: Stage) -> AnyExecution:
+                of_stage = partial(step, measured=measured, stage=stage)
+                return self._execution(of_stage, examples, self.plan.training.batch_size)
+
+            last = execution_of(True, self._stages[-1])
             # If the model is small, only the last epoch computes metrics, because metrics take up
             # to a third of the time of such a model's step.
             early = [
-                last
-                if last.is_large and stage is self._stages[-1]
-                else Execution(partial(step, measured=False, stage=stage))
+                last if last.is_large and stage is self._stages[-1] else execution_of(False, stage)
                 for stage in self._stages
                 if self.plan.training.steps or stage.epochs > (stage is self._stages[-1])
             ]
@@ -242,11 +271,19 @@ class Trainer(ModelTrainer):
                 _compiled.add(self)
             return traced
 
+    def _execution(
+        self, step: Callable[[Any], Any], examples: Batches, batch_size: int
+    ) -> AnyExecution:
+        """Returns what runs this step on the trainer's device."""
+        if self._gpu is None:
+            return Execution(step)
+        return GpuExecution(step, examples, batch_size, self._obstacle)
+
     @property
     def _twin(self) -> Trainer | None:
         """Another trainer, whose compiled training this trainer can reuse."""
         for other in _compiled:
-            same = other.task is self.task and other._spec == self._spec
+            same = other.task is self.task and other._spec == self._spec and other._gpu == self._gpu
             if same and other._whole == self._whole and other.plan == self.plan:
                 return other
         return None
@@ -280,7 +317,7 @@ class Trainer(ModelTrainer):
             optimizer.apply(stage.spread(gradients_of(tape, target, values), len(self._parameters)))
         return loss
 
-    def _train_graph(self, early: list[Execution], last: Execution) -> Callable[..., Any]:
+    def _train_graph(self, early: list[AnyExecution], last: AnyExecution) -> Callable[..., Any]:
         stages, optimizer = self._stages, self._local_optimizer
         loop = Epochs(self.plan.training.batch_size, self._whole is not None, self._stopped)
 
@@ -305,7 +342,7 @@ class Trainer(ModelTrainer):
 
         return train
 
-    def _evaluation(self, part: str) -> tuple[Any, Execution]:
+    def _evaluation(self, part: str) -> tuple[Any, AnyExecution]:
         with BUILDING:
             examples = self._measured_examples(part)
 
@@ -313,8 +350,8 @@ class Trainer(ModelTrainer):
                 x, y, *_ = examples.take(batch)  # weights are only for training
                 return self._loss(Batch(x, y), training=False)
 
-            execution = Execution(step)
             loop = Epochs(self._whole or EVALUATION_BATCH, self._whole is not None)
+            execution = self._execution(step, examples, loop.batch_size)
 
             def evaluate(weights: list[Any], indices: Any) -> Any:
                 self._assign(weights)
@@ -324,8 +361,8 @@ class Trainer(ModelTrainer):
             return self._traced(evaluate, execution)
 
     def _traced(
-        self, graph: Callable[..., Any], execution: Execution, *inputs: Any
-    ) -> tuple[Any, Execution]:
+        self, graph: Callable[..., Any], execution: AnyExecution, *inputs: Any
+    ) -> tuple[Any, AnyExecution]:
         weights = [tf.TensorSpec(v.shape, v.dtype) for v in self._weights]
         indices = tf.TensorSpec([None], tf.int32)
         with execution.loop():
@@ -338,9 +375,10 @@ class Trainer(ModelTrainer):
         """
         with BUILDING:
             made = _tensors.setdefault(self.task, {})
-            if part not in made:
-                made[part] = Batches(self.task, part)
-            return made[part]
+            key = part, self._gpu
+            if key not in made:
+                made[key] = batches_for(self._gpu, self.task, part)
+            return made[key]
 
     def _measured_examples(self, part: str) -> Batches:
         """Returns the same as ``_examples``, but first adds one batch to the metrics. With this
@@ -389,7 +427,7 @@ class Trainer(ModelTrainer):
         return [s.numpy() for s in sums]
 
     @cached_property
-    def _full_gradient(self) -> tuple[Any, Execution]:
+    def _full_gradient(self) -> tuple[Any, AnyExecution]:
         with BUILDING:
             examples = self._measured_examples("dataset")
             values = [v.value for v in self._parameters]
@@ -402,11 +440,11 @@ class Trainer(ModelTrainer):
                     loss = self._loss(taken, training=True)
                 for total, found in zip(sums, tape.gradient(loss, values), strict=True):
                     if found is not None:
-                        size = tf.cast(tf.size(batch), total.dtype)
+                        size = tf.cast(size_of(batch), total.dtype)
                         total.assign_add(tf.convert_to_tensor(found) * size)
                 return loss
 
-            execution = Execution(step)
+            execution = self._execution(step, examples, self.plan.training.batch_size)
 
             def gradient(weights: list[Any], indices: Any, seeds: Any) -> Any:
                 self._assign(weights, seeds)
@@ -420,3 +458,9 @@ class Trainer(ModelTrainer):
 
     def _results(self, loss: Any) -> dict[str, Any]:
         return {**self._model.get_metrics_result(), "loss": loss}
+
+
+def _flag() -> tf.Variable:
+    """Returns a variable that is false. The host has it, because the host runs the loops."""
+    with tf.device(HOST):
+        return tf.Variable(False, trainable=False)

@@ -1,0 +1,224 @@
+"""The training for a GPU: what it computes, and what it would ask of a card.
+
+These tests need no card. The CPU plays the GPU, so XLA and all loops really run. If
+``FLUFFLE_TEST_GPU_PYTHON`` is a command that starts Python with TensorFlow for CUDA on a stand-in
+for the driver, one more test counts the bytes on the bus (see ``gpu_bus``).
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from fluffle.schemas import Plan
+from fluffle.schemas.tensors import group, named
+from fluffle.worker.engines.runtime import configure
+from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.training.interface import Job
+from tests.marks import deeper
+from tests.worker.engines.gpu_tasks import DTYPES, Images, Stream, Tokens, plan_of
+
+configure(2)
+
+import keras  # noqa: E402
+import tensorflow as tf  # noqa: E402
+
+from fluffle.worker.engines.tensorflow.batches import Batches  # noqa: E402
+from fluffle.worker.engines.tensorflow.gpu import Gpu  # noqa: E402
+from fluffle.worker.engines.tensorflow.gpu_batches import (  # noqa: E402
+    FromHost,
+    OnGpu,
+    batches_for,
+)
+from fluffle.worker.engines.tensorflow.own_step import OwnStepTrainer  # noqa: E402
+from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer  # noqa: E402
+from fluffle.worker.engines.tensorflow.trainer import Trainer  # noqa: E402
+from tests.worker.engines.gpu_kernels import lacks_kernel  # noqa: E402
+
+pytestmark = pytest.mark.tensorflow
+
+#: Another name of the CPU than ``HOST``, so that a graph shows which operations are on the host.
+PLAYED = "/job:localhost/device:CPU:0"
+ROOMY, FULL = Gpu(PLAYED, room=10**9), Gpu(PLAYED, room=0)
+STANDIN = os.environ.get("FLUFFLE_TEST_GPU_PYTHON", "")
+
+
+def nodes_of(function: Any) -> Iterator[Any]:
+    """Yields the operations of a traced function and of all functions that it calls."""
+    graph = function.graph.as_graph_def()
+    yield from graph.node
+    for inner in graph.library.function:
+        yield from inner.node_def
+
+
+def without_kernel(function: Any) -> set[str]:
+    """Returns the operations that TensorFlow would silently move to the host."""
+    placed = (node for node in nodes_of(function) if node.device != "/device:CPU:0")
+    return {node.op for node in placed if lacks_kernel(node)}
+
+
+def is_compiled(execution: Any) -> bool:
+    return execution._step.full is not execution._step.plain
+
+
+def check_same(plan: Plan, gpu: Gpu, kind: type[Trainer] = Trainer) -> Any:
+    """Check that a training and an evaluation give the same as on a CPU. Returns the trainer."""
+    on_cpu, on_gpu = kind(plan), kind(plan, gpu)
+    base = on_cpu.initial()
+    if plan.asks:
+        base |= named("control", [np.full_like(a, 0.01) for a in group("trainable", base)])
+    for array in base.values():
+        array.flags.writeable = False
+    for job in (Job("0", 1, state={}), Job("1", 2, state={})):
+        expected, trained = on_cpu.train(base, job), on_gpu.train(base, job)
+        assert any(np.abs(a - base[name]).max() > 1e-3 for name, a in trained.tensors.items())
+        for part in ("tensors", "extra", "state"):
+            ours, theirs = getattr(trained, part), getattr(expected, part)
+            assert ours.keys() == theirs.keys()
+            for name, array in theirs.items():
+                np.testing.assert_allclose(ours[name], array, atol=2e-5, rtol=1e-4, err_msg=name)
+        assert trained.metrics == pytest.approx(expected.metrics, abs=1e-4)
+    assert on_gpu.evaluate(base)[0] == pytest.approx(on_cpu.evaluate(base)[0], abs=1e-4)
+    return on_gpu
+
+
+@pytest.mark.parametrize("gpu", [ROOMY, FULL], ids=["on the GPU", "from the host"])
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_a_batch_has_the_same_bits_and_needs_only_kernels_of_a_gpu(dtype: str, gpu: Gpu) -> None:
+    task = load_task(plan_of(Images, dtype=dtype))
+    examples = batches_for(gpu, task, "dataset")
+    assert type(examples) is (OnGpu if gpu is ROOMY else FromHost)
+
+    @tf.function(input_signature=[tf.TensorSpec([None], tf.int32)], autograph=False)
+    def batch(indices: Any) -> Any:
+        return examples.take(examples.select(examples.placed(indices)))
+
+    for taken, array in zip(batch([5, 0, 139]), task.dataset(), strict=True):
+        np.testing.assert_array_equal(taken.numpy(), array[[5, 0, 139]], strict=True)
+    traced = batch.get_concrete_function()
+    assert not without_kernel(traced)
+    # Only a gather reads a whole array, and it runs where the array is.
+    assert len(traced.graph.captures) == 2
+    for whole, inner in traced.graph.captures:
+        (reader,) = inner.consumers()
+        assert reader.type == "GatherV2"
+        assert (reader.device == "/device:CPU:0") == (gpu is FULL)
+        assert gpu is FULL or whole.dtype != tf.int32  # TensorFlow keeps int32 on the host
+
+
+def test_the_table_of_kernels_finds_a_gather_that_would_copy_the_data_set() -> None:
+    examples = Batches.of(load_task(plan_of(Images)), "dataset")
+    traced = tf.function(examples.take).get_concrete_function(tf.TensorSpec([None], tf.int32))
+    assert without_kernel(traced) == {"GatherV2"}
+
+
+@pytest.mark.parametrize(
+    ("task", "training", "gpu"),
+    [
+        (Images, {}, ROOMY),
+        (Images, {"optimizer": "sgd", "momentum": 0.9, "learning_rate": 0.1, "steps": 7}, FULL),
+        (Tokens, {"optimizer_state": "keep"}, ROOMY),
+        deeper(Images, {"algorithm": "ditto"}, ROOMY),
+        deeper(Tokens, {}, FULL),
+        deeper(Images, {"algorithm": "moon"}, ROOMY),
+        deeper(Images, {"proximal_mu": 0.1, "optimizer": "rmsprop"}, ROOMY),
+        deeper(Images, {"batch_size": 10}, ROOMY),
+        deeper(Images, {"local_schedule": {"kind": "cosine", "over": 8}}, ROOMY),
+    ],
+)
+def test_xla_trains_as_a_cpu_does_and_every_operation_has_a_kernel(
+    task: Any, training: dict[str, Any], gpu: Gpu
+) -> None:
+    trainer = check_same(plan_of(task, {"training": training}, count=300), gpu)
+    for function, _ in (trainer._training, *trainer._measuring.values()):
+        assert not without_kernel(function)
+    assert is_compiled(trainer._training[1])
+    assert is_compiled(trainer._measuring["test"][1])
+
+
+@pytest.mark.thorough
+def test_scaffolds_gradient_is_that_of_a_cpu() -> None:
+    plan = plan_of(Images, {"training": {"optimizer": "sgd", "learning_rate": 0.1}})
+    trainer = check_same(plan.model_copy(update={"asks": "control-variate-I"}), FULL)
+    assert not without_kernel(trainer._full_gradient[0])
+
+
+def test_a_stream_trains_as_on_a_cpu() -> None:
+    check_same(plan_of(Stream), ROOMY, StreamingTrainer)
+
+
+def test_a_second_slot_uses_the_compiled_step_with_its_own_variables() -> None:
+    plan = plan_of(Images)
+    first, second = Trainer(plan, ROOMY), Trainer(plan, ROOMY)
+    base = first.initial()
+    expected = first.train(base, Job("0", 1)).tensors
+    first.train(base, Job("1", 2))
+    np.testing.assert_equal(second.train(base, Job("0", 1)).tensors, expected)
+    assert second._training[1] is first._training[1]
+
+
+class Outside(keras.layers.Layer):
+    """Uses an operation that XLA does not have, and does not say so."""
+
+    def call(self, x: Any) -> Any:
+        return x + 0 * tf.stop_gradient(tf.strings.to_number(tf.strings.as_string(x)))
+
+
+class Refusing(keras.layers.Identity):
+    def __init__(self) -> None:
+        super().__init__(name="refusing")
+        self.supports_jit = False
+
+
+@pytest.mark.parametrize(
+    ("layer", "cause"),
+    [(Outside, "XLA cannot compile the step .*AsString"), (Refusing, "the layer refusing does")],
+)
+def test_without_xla_the_training_is_the_same_and_the_log_says_why(
+    layer: Any, cause: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def model(task: Images) -> keras.Model:
+        return keras.Sequential([keras.Input((5, 7)), layer(), *Images.model(task).layers])
+
+    with caplog.at_level(logging.INFO, "fluffle"):
+        trainer = check_same(plan_of(Images, model=model), ROOMY)
+    assert not is_compiled(trainer._training[1])
+    (line,) = [text for text in caplog.messages if "without XLA" in text]
+    assert re.search(cause, line)
+
+
+class Own(keras.Sequential):
+    def train_step(self, data: Any) -> Any:
+        return super().train_step(data)
+
+
+@pytest.mark.parametrize("gpu", [ROOMY, deeper(FULL)])
+def test_a_models_own_step_gets_its_examples(gpu: Gpu) -> None:
+    def model(task: Images) -> keras.Model:
+        return Own([keras.Input((5, 7)), *Images.model(task).layers])
+
+    check_same(plan_of(Images, model=model), gpu, OwnStepTrainer)
+
+
+@pytest.mark.skipif(not STANDIN, reason="FLUFFLE_TEST_GPU_PYTHON is not set")
+@pytest.mark.timeout(900)
+def test_on_a_stand_in_at_most_three_models_cross_the_bus() -> None:
+    cases = ["uint8", "int16", "int32", "tokens", "stream", "fedprox", "moon"]
+    command = [*shlex.split(STANDIN), "-m", "tests.worker.engines.gpu_bus", *cases]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
+    results = [json.loads(line) for line in done.stdout.splitlines()]
+    assert [result["case"] for result in results] == cases, done.stderr[-2000:]
+    for result in results:
+        for counts in (result["update"], result["evaluation"]):
+            assert counts["kernels"] > 0
+            assert counts["to_card_bytes"] + counts["to_host_bytes"] <= 3 * result["model"], result

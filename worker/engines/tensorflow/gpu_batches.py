@@ -1,0 +1,140 @@
+"""Keeps a task's examples for a GPU, so that a step never copies more than its own batch.
+
+TensorFlow silently runs an operation on the host if it has no GPU kernel for the dtype, and copies
+the operation's inputs there. It cannot gather most kinds of integers on a GPU, and it keeps int32
+tensors on the host. So such examples are stored under another dtype with the same bits.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+
+import tensorflow as tf
+
+from fluffle.base.sizes import human_bytes
+from fluffle.worker.aliases import Nested, Tensor
+from fluffle.worker.engines.tensorflow.batches import Batches
+from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu
+from fluffle.worker.tasks.structure import leaves
+from fluffle.worker.tasks.task import Task
+
+_log = logging.getLogger(__name__)
+
+
+def batches_for(gpu: Gpu | None, task: Task, part: str) -> Batches:
+    """Returns the examples on the GPU if they fit there, otherwise on the host. Raises:
+    UserError.
+    """
+    if gpu is None:
+        return Batches.of(task, part)
+    with tf.device(HOST):
+        on_host = Batches.of(task, part)
+    columns = [column for one in on_host.parts for column in leaves(one)]
+    if any(column.dtype == tf.string for column in columns):  # a GPU cannot hold text
+        return FromHost(on_host, gpu)
+    size = sum(column.shape.num_elements() * column.dtype.size for column in columns)
+    if gpu.has_room(size):
+        try:
+            return OnGpu(on_host, gpu)
+        except (tf.errors.ResourceExhaustedError, tf.errors.InternalError) as error:
+            _log.debug("another process has taken the GPU's memory: %s", error)
+    _log.info(
+        f"The examples of {part}() have {human_bytes(size)}, which is too much for the GPU's free "
+        "memory. Each batch is copied to the GPU when it is needed."
+    )
+    return FromHost(on_host, gpu)
+
+
+class OnGpu(Batches):
+    """Examples in the GPU's memory. A selection is the indices of a batch."""
+
+    def __init__(self, examples: Batches, gpu: Gpu) -> None:
+        super().__init__(examples.each(lambda column: _Column(column, gpu)), len(examples))
+        self._gpu = gpu
+
+    def placed(self, indices: Tensor) -> Tensor:
+        """Copy the indices of a whole epoch to the GPU at once."""
+        with tf.device(self._gpu.name):
+            return tf.cast(indices, tf.int64)
+
+    def take(self, selection: Tensor) -> tuple[Nested, ...]:
+        return self.each(lambda column: column.rows(selection))
+
+    def first(self, count: int) -> tuple[Nested, Nested]:
+        x, y, *_ = self.take(self.placed(tf.range(min(count, len(self)))))
+        return x, y
+
+
+class FromHost(Batches):
+    """Examples in the host's memory. A selection is a copy of a batch on the GPU."""
+
+    def __init__(self, examples: Batches, gpu: Gpu) -> None:
+        super().__init__(examples.parts, len(examples))
+        self._gpu = gpu
+        self._columns = [column for one in self.parts for column in leaves(one)]
+
+    def select(self, indices: Tensor) -> list[Tensor]:
+        with tf.device(HOST):
+            rows = [_movable(tf.gather(column, indices)) for column in self._columns]
+        with tf.device(self._gpu.name):
+            return [one if one.dtype == tf.string else tf.identity(one) for one in rows]
+
+    def take(self, selection: list[Tensor]) -> tuple[Nested, ...]:
+        rows = iter(selection)
+        return self.each(lambda column: _viewed(next(rows), column.dtype))
+
+    def first(self, count: int) -> tuple[Nested, Nested]:
+        with tf.device(HOST):
+            return super().first(count)
+
+
+class _Column:
+    """One array of examples on the GPU. The integers of an example are packed into int64 words."""
+
+    def __init__(self, column: Tensor, gpu: Gpu) -> None:
+        self._dtype = column.dtype
+        #: The shape of the whole array. With it, ``structure.mapped`` sees a column as an array.
+        self.shape = column.shape
+        self._width = math.prod(column.shape[1:])
+        with tf.device(HOST):
+            stored = _movable(column)
+            self._unpacked_dtype = stored.dtype
+            if stored.dtype.is_integer and stored.dtype != tf.int64:
+                stored = self._packed(stored)
+        with tf.device(gpu.name):
+            self._stored = tf.identity(stored)
+
+    def rows(self, indices: Tensor) -> Tensor:
+        """Returns these examples, with their own dtype and shape."""
+        words = tf.gather(self._stored, indices)
+        if words.dtype == self._dtype:
+            return words
+        count = tf.shape(indices)[0]
+        padded = self._stored.shape[1] * self._in_word
+        values = tf.reshape(tf.bitcast(words, self._unpacked_dtype), [count, padded])
+        if padded > self._width:
+            values = values[:, : self._width]
+        return _viewed(tf.reshape(values, [count, *self.shape[1:]]), self._dtype)
+
+    @property
+    def _in_word(self) -> int:
+        """The number of values in one word."""
+        return int(tf.int64.size // self._dtype.size)
+
+    def _packed(self, column: Tensor) -> Tensor:
+        count, words = column.shape[0], math.ceil(self._width / self._in_word)
+        flat = tf.reshape(column, [count, self._width])
+        padded = tf.pad(flat, [[0, 0], [0, words * self._in_word - self._width]])
+        if self._in_word > 1:
+            padded = tf.reshape(padded, [count, words, self._in_word])
+        return tf.bitcast(padded, tf.int64)
+
+
+def _movable(values: Tensor) -> Tensor:
+    """Returns the same bits with a dtype that TensorFlow keeps in the GPU's memory."""
+    return tf.bitcast(values, tf.uint32) if values.dtype == tf.int32 else values
+
+
+def _viewed(values: Tensor, dtype: tf.DType) -> Tensor:
+    return values if values.dtype == dtype else tf.bitcast(values, dtype)
