@@ -41,6 +41,7 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.disk_space import room_for_updates
 from fluffle.aggregator.intake import Intake, Unusable
+from fluffle.aggregator.ledger.record import MAX_DEVICE_NAME, record_device
 from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observers.base import Observer
@@ -49,6 +50,7 @@ from fluffle.aggregator.observers.progress import Progress
 from fluffle.aggregator.observers.status import StatusObserver
 from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
+from fluffle.base.errors import printable
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.schemas import (
     ClientUpdate,
@@ -63,6 +65,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.messages import MAX_STALENESS, FromWorker
+from fluffle.schemas.run_status import TRAINED_ON
 from fluffle.schemas.tensors import spec
 
 _log = logging.getLogger(__name__)
@@ -268,7 +271,10 @@ class Leader:
         except DecodeError:
             return
         if isinstance(event, Event) and event.run.run_id == self.coordinator.run.run_id:
-            self.presence.hear(event)
+            device = printable(str(envelope.headers.get(TRAINED_ON, "")), MAX_DEVICE_NAME)
+            if device and device != self.presence.trained_on.get(event.worker):
+                record_device(self._ledger.folder, device)
+            self.presence.hear(event, device)
 
     def _seen_in(self, message: FromWorker) -> Literal["ledger", "buffer"] | None:
         if not isinstance(message, ClientUpdate):

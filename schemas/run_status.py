@@ -17,6 +17,9 @@ from fluffle.schemas.messages import Count, Metrics, Seconds
 MAX_NAMED = 20
 #: The largest size of a glimpse.
 MAX_BYTES = 64 * 1024
+#: The header of an event that names the device on which a worker trains. It is not a field, because
+#: earlier releases refuse unknown fields.
+TRAINED_ON = "trained_on"
 
 _Text = Annotated[str, Field(max_length=400)]
 _Moment = Annotated[float, Field(ge=0, le=1e12)]
@@ -45,6 +48,8 @@ class Participant(_Part):
     slots: Count
     #: The time of its last message, in seconds since 1970.
     heard_at: _Moment
+    #: The device on which it trains, such as "CPU"; empty if it has not named one.
+    trained_on: _Text = ""
 
 
 class Depth(_Part):

@@ -3,7 +3,8 @@ environment.
 
 ``experiment.toml`` has every setting, defaults included. ``environment.json`` has the versions
 of packages on the machine that led the run, and the place of the data, with a new entry after each
-change. The ledger records the machine's ``arithmetic``.
+change. Each entry also lists the devices on which workers trained. The ledger records the machine's
+``arithmetic``.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import json
 import os
 import platform
 import sys
+import threading
 import time
 from contextlib import suppress
 from functools import cache
@@ -39,6 +41,10 @@ _PACKAGES = (
     *("fluffle", "numpy", "ml-dtypes", "msgpack", "pydantic", "pika", "keras", "tensorflow"),
     *("tensorflow-cpu", "jax", "torch", "scikit-learn", "dp-accounting"),
 )
+#: The longest name of a device, and the most devices in one entry. Workers are not trusted.
+MAX_DEVICE_NAME, _MAX_DEVICES = 100, 32
+_TRAINED_ON = "trained_on"
+_WRITING = threading.Lock()
 
 
 def write_record(folder: Path, experiment: Experiment, data: Path | None = None) -> None:
@@ -57,12 +63,37 @@ def write_record(folder: Path, experiment: Experiment, data: Path | None = None)
         f"{EXPERIMENT}\n\n"
     )
     replace_file(folder / EXPERIMENT, head + to_toml(document))
-    known = read_environments(folder)
     now = _environment() | ({"data": str(data)} if data else {})
-    if not known or {k: v for k, v in known[-1].items() if k != "since"} != now:
-        since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-        lines = json.dumps([*known, {"since": since, **now}], indent=1)
-        replace_file(folder / ENVIRONMENT, lines + "\n")
+    with _WRITING:
+        known = read_environments(folder)
+        last = {k: v for k, v in (known or [{}])[-1].items() if k not in ("since", _TRAINED_ON)}
+        if last != now:
+            since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+            _write_environments(folder, [*known, {"since": since, **now}])
+
+
+def record_device(folder: Path, device: str) -> None:
+    """Add a device on which a worker trains to the newest entry, unless the entry has it."""
+    with _WRITING, suppress(OSError):  # the ledger reports a full disk
+        known = read_environments(folder)
+        devices = _devices_in(known[-1:])
+        if known and device not in devices and len(devices) < _MAX_DEVICES:
+            known[-1][_TRAINED_ON] = sorted([*devices, device])
+            _write_environments(folder, known)
+
+
+def trained_on(folder: Path) -> list[str]:
+    """Returns the devices that the run's workers have named, such as "CPU"."""
+    return _devices_in(read_environments(folder))
+
+
+def _devices_in(entries: list[dict[str, Any]]) -> list[str]:
+    lists = [entry.get(_TRAINED_ON) for entry in entries]
+    return sorted({str(name) for names in lists if isinstance(names, list) for name in names})
+
+
+def _write_environments(folder: Path, entries: list[dict[str, Any]]) -> None:
+    replace_file(folder / ENVIRONMENT, json.dumps(entries, indent=1) + "\n")
 
 
 def read_environments(folder: Path) -> list[dict[str, Any]]:

@@ -40,6 +40,8 @@ class Presence:
         self.last_heard: dict[str, float] = {}
         #: For each worker that cannot take part: the reason.
         self._unable: dict[str, str] = {}
+        #: For each present worker that has named it: the device on which it trains.
+        self.trained_on: dict[str, str] = {}
         self._since = clock()
         #: The number of workers that receive turns, according to the broker; None if unknown.
         self.takers: int | None = None
@@ -76,9 +78,11 @@ class Presence:
         if client in self.last_heard or len(self.last_heard) < MAX_REMEMBERED:
             self.last_heard[client] = time.time()
 
-    def hear(self, event: Event) -> None:
+    def hear(self, event: Event, device: str = "") -> None:
         """Record what an event reports, for example that a worker has joined. Log only news that
         was not known yet.
+
+        device: what the worker trains on, if the event's header names it.
         """
         self.saw(event.worker)
         if event.kind == "unable":
@@ -88,11 +92,14 @@ class Presence:
                 said = f"worker {event.worker} cannot take part: {why}"
                 _log.warning(said, extra={"kind": "unable"})
         elif event.kind == "left":
+            self.trained_on.pop(event.worker, None)
             if self._slots.pop(event.worker, None) is not None:
                 self._tell(f"worker {event.worker} left")
         elif event.worker in self._slots or len(self._slots) < MAX_REMEMBERED:
             slots, before = event.slots or 1, self._slots.pop(event.worker, None)
             self._slots[event.worker] = slots
+            if device:
+                self.trained_on[event.worker] = device
             has_room = event.client in self._trainers or len(self._trainers) < MAX_REMEMBERED
             if event.kind == "training" and event.client is not None and has_room:
                 self._trainers[event.client] = event.worker, self._clock()

@@ -101,7 +101,12 @@ class StatusObserver(Observer):
             workers=presence.workers,
             slots=presence.slots,
             present=[
-                Participant.model_construct(name=name, slots=slots, heard_at=heard)
+                Participant.model_construct(
+                    name=name,
+                    slots=slots,
+                    heard_at=heard,
+                    trained_on=presence.trained_on.get(name, ""),
+                )
                 for name, slots, heard in presence.newest(MAX_NAMED)
             ],
             evaluated_version=evaluated.version if evaluated else None,

@@ -68,6 +68,14 @@ class Engine(ABC):
         )
 
     @abstractmethod
+    def gpu_name(self) -> str | None:
+        """Returns the model of the GPU that the engine uses, or None. Imports the engine."""
+
+    @abstractmethod
+    def why_no_gpu(self) -> str:
+        """Returns why the engine does not use a card that the driver offers, and what to do."""
+
+    @abstractmethod
     def check(self, task: Task, experiment: Experiment) -> None:
         """Check before a run that the engine can train this task. Raises: UserError."""
 

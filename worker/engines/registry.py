@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from fluffle.schemas import Plan
 from fluffle.schemas.training import TrainingTable
+from fluffle.worker.engines.hardware import use_device
 from fluffle.worker.engines.interface import Engine
 from fluffle.worker.engines.jax.engine import JaxEngine
 from fluffle.worker.engines.tensorflow.engine import TensorFlowEngine
+from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.interface import LocalTrainer
 
 DEFAULT: Engine = TensorFlowEngine()
@@ -42,4 +45,5 @@ def make_slot_trainer(plan: Plan) -> LocalTrainer:
 def _engine_in_use(plan: Plan) -> Engine:
     engine = engine_of(plan.training)
     engine.check_process()
+    use_device(None if isinstance(load_task(plan), ArrayTask) else engine)
     return engine

@@ -18,6 +18,7 @@ from fluffle.schemas import Plan
 from fluffle.schemas.algorithms import ALGORITHMS
 from fluffle.schemas.data import PartitionTable
 from fluffle.schemas.experiment import EvaluationTable
+from fluffle.worker.engines.hardware import use_device
 from fluffle.worker.engines.registry import engine_of, make_trainer
 from fluffle.worker.tasks.registry import TASKS, load_task
 from fluffle.worker.tasks.structure import named_leaves
@@ -62,6 +63,7 @@ class Trainers:
                     candidate.adopt(plan)
                     self.reused += 1
                     self._lent.append(candidate)
+                    use_device(engine_of(plan.training))
                 return candidate
         trainer = make_trainer(plan)
         with self._lock:

@@ -11,8 +11,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -25,6 +24,7 @@ from fluffle.worker.engines.installed import NotInstalled
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.lean_import import lean
 from fluffle.worker.engines.registry import DEFAULT, ENGINES
+from fluffle.worker.engines.start_messages import log_level, quiet_stderr
 
 #: The numbers of two ``mallopt`` parameters: the free memory to keep, and the smallest block with
 #: its own mapping.
@@ -65,7 +65,7 @@ def configure(slots: int, engine: str | None = None) -> None:
         engine = engine or os.environ.get(ENGINE) or DEFAULT.name
         if engine not in ENGINES:
             raise UserError(f"{ENGINE}={engine} must be {' or '.join(ENGINES)}")
-        os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
+        os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", log_level())
         os.environ["KERAS_BACKEND"] = engine
         os.environ["KERAS_NNX_ENABLED"] = "0"  # keras.json could turn NNX variables on
         ENGINES[engine].configure()
@@ -93,7 +93,7 @@ def import_ahead() -> None:
 def _set_up(slots: int) -> None:
     import tensorflow as tf
 
-    with _quiet_stderr():
+    with quiet_stderr():
         try:
             tf.config.threading.set_intra_op_parallelism_threads(1)
             tf.config.threading.set_inter_op_parallelism_threads(max(slots, os.cpu_count() or 1))
@@ -153,7 +153,7 @@ class _OnImport(MetaPathFinder):
             loader, execute = spec.loader, spec.loader.exec_module
 
             def exec_module(module: ModuleType) -> None:
-                with _quiet_stderr(), lean():
+                with quiet_stderr(), lean():
                     execute(module)
                 if self in sys.meta_path:
                     sys.meta_path.remove(self)
@@ -184,21 +184,6 @@ def release_memory() -> None:
     gc.collect()
     with contextlib.suppress(OSError, AttributeError):  # the C library is not glibc
         ctypes.CDLL("libc.so.6").malloc_trim(0)
-
-
-@contextmanager
-def _quiet_stderr() -> Iterator[None]:
-    """Hide the messages that TensorFlow's C++ code always prints at import and at the first
-    kernel.
-    """
-    kept, nowhere = os.dup(2), os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, 2)
-    try:
-        yield
-    finally:
-        os.dup2(kept, 2)
-        os.close(kept)
-        os.close(nowhere)
 
 
 def engine_in_use() -> str | None:

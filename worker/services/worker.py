@@ -19,6 +19,8 @@ from typing import Any
 
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
+from fluffle.schemas.run_status import TRAINED_ON
+from fluffle.worker.engines.hardware import device_in_use
 from fluffle.worker.services.incoming import models
 from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated import describes_devices
@@ -88,6 +90,7 @@ class WorkerService(Service):
         self._shutdown = shared.shutdown
         self._shared = replace(shared, take_received=self._take_received)
         self._received = 0
+        self._told_device: str | None = None
         self._lock = threading.Lock()
 
     def run(self) -> None:
@@ -133,12 +136,16 @@ class WorkerService(Service):
 
     def _tell(self, run: RunStamp) -> None:
         """Report to the aggregator which trainings take long, or that this worker is alive."""
+        if device_in_use() != self._told_device:
+            self._emit(run, kind="joined", slots=self._slots)
         for client in self._shared.at_work.news():
             kind = "joined" if client is None else "training"
             self._emit(run, kind=kind, client=client, slots=self._slots)
 
     def _emit(self, run: RunStamp, **about: Any) -> None:
-        self._shared.port.emit(Envelope.of(Event(run=run, worker=self.worker_id, **about)))
+        device = self._told_device = device_in_use()
+        event = Event(run=run, worker=self.worker_id, **about)
+        self._shared.port.emit(Envelope.of(event, {TRAINED_ON: device} if device else None))
 
     # ---- one slot
 

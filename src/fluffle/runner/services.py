@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.disk import cannot_write, is_of_the_disk
+from fluffle.aggregator.ledger.record import record_device
 from fluffle.aggregator.ledger.summary import SUMMARY, kept_summary
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
@@ -27,6 +28,7 @@ from fluffle.results.run_folders import NODE, locked, read_summary
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.runner.placement import Placement
 from fluffle.runner.workers import Processes, Threads, WorkerGroup
+from fluffle.worker.engines.hardware import device_in_use, use_device
 from fluffle.worker.services.client_state import MEMORY_BYTES, STATES, ClientStates
 from fluffle.worker.services.worker import thread_of
 
@@ -55,6 +57,7 @@ def run_here(
     from fluffle.simulation.recorded import settle
 
     folder, virtual = run.folder, None
+    use_device(None)  # an earlier run in this process may have had another kind of task
     with ExitStack() as stack:
         memory = MemoryWatch()
         stack.callback(memory.close)
@@ -152,6 +155,12 @@ def _simulated(run: RunContext, slots: int, shared: Trainers | None) -> VirtualR
     )
 
 
+def _record_own_device(service: AggregatorService) -> None:
+    """Record on which device this process trains. A simulation has no worker that reports it."""
+    if service.coordinator is not None and (device := device_in_use()):
+        record_device(service.folder, device)
+
+
 def _drive(
     job: VirtualRun | AggregatorService,
     service: AggregatorService,
@@ -178,6 +187,8 @@ def _drive(
                 thread.join(_REFRESH_S)
                 if group is not None:
                     group.check()
+                if not isinstance(group, Processes):
+                    _record_own_device(service)
     finally:
         job.stop()
         thread.join()

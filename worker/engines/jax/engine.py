@@ -35,6 +35,19 @@ class JaxEngine(Engine):
     def configure(self) -> None:
         one_core = "--xla_cpu_multi_thread_eigen=false"
         os.environ["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {one_core}".strip()
+        # By default, the first process on a GPU takes three quarters of its memory.
+        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+
+    def gpu_name(self) -> str | None:
+        with IMPORTING:
+            import jax
+        device = jax.devices()[0]
+        return None if device.platform == "cpu" else str(device.device_kind)
+
+    def why_no_gpu(self) -> str:
+        if platforms := os.environ.get("JAX_PLATFORMS"):
+            return f"JAX_PLATFORMS={platforms} forbids it. Remove this variable."
+        return "JAX cannot load CUDA. Run pip install 'jax[cuda12]', and check NVIDIA's driver."
 
     def check(self, task: Task, experiment: Experiment) -> None:
         def try_task() -> None:

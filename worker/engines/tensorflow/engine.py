@@ -5,6 +5,7 @@ from __future__ import annotations
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.engines.arrays import ArrayTrainer
 from fluffle.worker.engines.interface import IMPORTING, Engine
+from fluffle.worker.engines.start_messages import missing_libraries
 from fluffle.worker.engines.tensorflow import dry_run
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task
@@ -20,6 +21,27 @@ class TensorFlowEngine(Engine):
     extra = "cpu"
     idle_trainers = 8
     trains_array_tasks = True
+
+    def gpu_name(self) -> str | None:
+        with IMPORTING:
+            import tensorflow as tf
+        for gpu in tf.config.get_visible_devices("GPU"):
+            return str(tf.config.experimental.get_device_details(gpu).get("device_name", "unknown"))
+        return None
+
+    def why_no_gpu(self) -> str:
+        import tensorflow as tf
+
+        install = "pip install 'fluffle[gpu]'"
+        if not tf.test.is_built_with_cuda():
+            return (
+                "this build of TensorFlow has no CUDA. Run pip uninstall tensorflow-cpu, and then "
+                f"{install}."
+            )
+        if tf.config.list_physical_devices("GPU"):
+            return "code in this process has hidden it with tf.config.set_visible_devices."
+        libraries = ", ".join(sorted(missing_libraries)) or "all of CUDA's libraries"
+        return f"TensorFlow cannot load {libraries}. Run {install}, and check NVIDIA's driver."
 
     def check(self, task: Task, experiment: Experiment) -> None:
         dry_run.check(task, experiment)

@@ -292,6 +292,7 @@ function federation(run) {
   at('charts').replaceChildren(...run.curves.map(one => curve(one, live.virtual)));
   table(at('workers'), [
     ['worker', row => row[0]], ['last sign of life', row => ago(row[2]), true], ['slots', row => count(row[1]), true],
+    ['trains on', row => row[3] || '–'],
   ], live?.present ?? [], 'No worker has joined yet.', live ? live.workers - live.present.length : 0);
 }
 
@@ -319,7 +320,8 @@ function show() {
     return federation(run);
   }
   at('about').textContent = [run.name, run.strategy, run.task, run.mode === 'cohort' ? 'cohorts'
-    : run.concurrency === null ? 'asynchronous' : `${count(run.concurrency)} in flight`, `${count(run.clients)} clients`].join(' · ');
+    : run.concurrency === null ? 'asynchronous' : `${count(run.concurrency)} in flight`, `${count(run.clients)} clients`,
+    ...run.trained_on.length ? [`trained on ${run.trained_on.join(', ')}`] : []].join(' · ');
   meters(run);
   turns(run.live, beats(run));
   const curves = run.curves.length ? run.curves.map(one => curve(one, run.virtual))
@@ -334,6 +336,7 @@ function show() {
   table(at('workers'), [
     ['worker', row => row.name], ['last sign of life', row => ago(row.seen_at), true],
     ['slots', row => count(row.slots), true], ['updates', row => count(row.updates), true], ['mean training', row => span(row.train_s), true],
+    ['trains on', row => row.trained_on || '–'],
   ], run.workers, 'No worker has sent an update yet.', run.workers_more);
   at('sites-section').hidden = !run.sites.length;
   table(at('sites'), [

@@ -18,6 +18,7 @@ from typing import Any
 from fluffle.aggregator.ledger import view
 from fluffle.aggregator.ledger.damage import STUMBLES
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
+from fluffle.aggregator.ledger.record import trained_on
 from fluffle.aggregator.ledger.sums import UpdateSums
 from fluffle.aggregator.observers.status import LIVE
 from fluffle.base.errors import describe
@@ -86,6 +87,7 @@ class RunReading:
             **self._now,
             "status": status,
             "live": live and for_page(live),
+            "trained_on": [_cut(device, _TEXT) for device in trained_on(self._folder)],
             "workers": self._worker_rows(live),
             "sites": self._site_rows(live),
         }
@@ -170,6 +172,7 @@ class RunReading:
                     **{"name": _cut(name), "updates": worker.updates, "seen_at": seen_at or None},
                     **{"train_s": mean, "version": worker.version},
                     "slots": one.slots if one else None,
+                    "trained_on": _cut(one.trained_on, _TEXT) if one else "",
                 }
             )
         return rows
@@ -205,7 +208,10 @@ def for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
         "at": live.at + shift_s,
         "waits": why_it_waits(live),
         "turns": [[_cut(t.client), t.version, t.for_s, _cut(t.worker or "")] for t in live.turns],
-        "present": [[_cut(one.name), one.slots, one.heard_at + shift_s] for one in live.present],
+        "present": [
+            [_cut(one.name), one.slots, one.heard_at + shift_s, _cut(one.trained_on, _TEXT)]
+            for one in live.present
+        ],
     }
 
 

@@ -1,0 +1,144 @@
+"""Tells on which device this process trains, insists on a GPU, and chooses one of several cards."""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import sys
+from functools import cache
+from itertools import count
+from pathlib import Path
+
+from filelock import BaseFileLock, FileLock, Timeout
+
+from fluffle.schemas import UserError
+from fluffle.worker.engines.cards import Card, cards
+from fluffle.worker.engines.interface import Engine
+
+_log = logging.getLogger(__name__)
+
+#: If this environment variable is true, the process ends instead of training on the CPU.
+REQUIRE_GPU = "FLUFFLE_REQUIRE_GPU"
+_VISIBLE = "CUDA_VISIBLE_DEVICES"
+CPU = "CPU"
+
+_device: str | None = None
+#: This process's place on a card. The system frees it when the process ends in any way.
+_seats: list[BaseFileLock] = []
+
+
+def device_in_use() -> str | None:
+    """Returns the device of this process's newest trainer, such as "GPU 0 (NVIDIA L4)". Returns
+    None if there is no trainer yet, or if the task trains with its own code.
+    """
+    return _device
+
+
+def use_device(engine: Engine | None) -> None:
+    """Find the device on which this engine trains. Imports the engine. None: a task trains with its
+    own code.
+
+    Raises: UserError if a GPU is required, and there is none.
+    """
+    global _device
+    if engine is None and requires_gpu() and not cards().visible:
+        raise _no_gpu(_why_no_card())
+    _device = None if engine is None else _device_of(engine)
+
+
+def say_device(engine: Engine | None) -> None:
+    """Log the device of a service that starts. engine: as for ``use_device``. Raises: UserError."""
+    if engine is None:
+        use_device(None)
+        _log.info("The task's own code chooses the device on which it trains.")
+    elif requires_gpu() or "keras" in sys.modules:
+        use_device(engine)
+        if _device == CPU:
+            _log.info("This process uses the CPU.")
+    elif cards().visible:
+        _log.info("This process has a GPU. It checks the GPU as soon as a run needs Keras.")
+    else:
+        _log.info("This process uses the CPU.")
+
+
+def requires_gpu() -> bool:
+    """Returns whether the user forbids to train on the CPU. Raises: UserError."""
+    value = os.environ.get(REQUIRE_GPU, "").strip().lower()
+    if value in ("1", "true", "t", "yes", "y", "on"):
+        return True
+    if value in ("", "0", "false", "f", "no", "n", "off"):
+        return False
+    raise UserError(f"{REQUIRE_GPU}={value} must be 1 or 0")
+
+
+def take_card(folder: Path) -> None:
+    """Of several visible cards, make only the one visible that the fewest processes have taken.
+    Call this before the engine is imported.
+
+    folder: the same for all processes that share the cards. They lock files in it.
+    """
+    visible = cards().visible
+    if len(visible) < 2 or _seats:
+        return
+    try:
+        number = _free_card(visible, folder / "cards")
+    except OSError as error:
+        number = secrets.randbelow(len(visible))
+        _log.warning(f"The GPU is chosen at random, because {folder} cannot be used: {error}")
+    named = os.environ.get(_VISIBLE)
+    os.environ[_VISIBLE] = str(number) if named is None else named.split(",")[number].strip()
+
+
+def _free_card(visible: tuple[Card, ...], folder: Path) -> int:
+    folder.mkdir(parents=True, exist_ok=True)
+    for row in count():
+        for number, card in enumerate(visible):
+            seat = FileLock(folder / f"{card.identity}-{row}", thread_local=False)
+            try:
+                seat.acquire(timeout=0)
+            except Timeout:
+                continue
+            _seats.append(seat)
+            return number
+    raise AssertionError("count() never ends")
+
+
+def _device_of(engine: Engine) -> str:
+    device = _found(engine)
+    if device == CPU and requires_gpu():
+        raise _no_gpu(engine.why_no_gpu() if cards().visible else _why_no_card())
+    return device
+
+
+@cache
+def _found(engine: Engine) -> str:
+    """Returns the engine's device. Logs once if it is a GPU, or if a card is not used."""
+    if (name := engine.gpu_name()) is not None:
+        first = os.environ.get(_VISIBLE, "0").partition(",")[0].strip()
+        device = f"GPU {first} ({name})" if first.isdecimal() else f"GPU ({name})"
+        _log.info(f"This process uses {device}.")
+        return device
+    if requires_gpu():
+        return CPU  # the error names the cause
+    if cards().visible:
+        unused = f"This process uses the CPU, not the GPU {cards().visible[0].name}"
+        _log.warning(f"{unused}: {engine.why_no_gpu()}")
+    elif cards().error:
+        _log.warning(f"This process uses the CPU: {_why_no_card()}")
+    return CPU
+
+
+def _why_no_card() -> str:
+    if error := cards().error:
+        return f"NVIDIA's driver does not work ({error}). Check the driver with nvidia-smi."
+    if _VISIBLE in os.environ:
+        return f"no card is visible with {_VISIBLE}={os.environ[_VISIBLE]!r}. Check this variable."
+    return (
+        "no NVIDIA card was found. Install NVIDIA's driver, and for containers also the NVIDIA "
+        "Container Toolkit."
+    )
+
+
+def _no_gpu(why: str) -> UserError:
+    return UserError(f"a GPU is required (--require-gpu, {REQUIRE_GPU}), but {why}")
