@@ -14,6 +14,7 @@ import fluffle as fl
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.verify import replay, verify
 from fluffle.monitor.display import print_summary
+from tests.integration.processes import Start
 from tests.marks import deeper
 
 #: Each client moves one number half of the way to the client's own value. The values are from 0 to
@@ -120,6 +121,7 @@ def test_a_concurrent_run_learns_and_asks_the_bad_client_at_most_once_for_a_vers
 
 def test_a_resumed_run_gives_the_bytes_of_an_uninterrupted_one(tmp_path: Path) -> None:
     keys = {**ROUNDS, "deterministic": True, "on_deadline": "extend", "keep_updates": True}
+    keys["clock"] = "real"  # under the virtual clock, a resumed run begins again
     (tmp_path / "whole").mkdir()
     whole = run(tmp_path / "whole", "raises", **keys)
     run(tmp_path, "raises", versions=2, **keys)
@@ -161,3 +163,122 @@ def test_a_bad_client_changes_no_epsilon_and_is_named_beside_it(
     mean_of(finished)
     assert finished.summary["epsilon"] == healthy["epsilon"] > 0
     assert any("trainings failed" in line for line in finished.summary["privacy"]["caveats"])
+
+
+KERAS_TASKS = """
+import numpy as np
+import fluffle as fl
+
+
+def examples(count, seed):
+    x = np.random.default_rng(seed).normal(size=(count, 4)).astype(np.float32)
+    return fl.Examples(x, (x[:, 0] > x[:, 1]).astype(np.int32))
+
+
+class Halves:
+    def __init__(self, flaw, bad):
+        self.flaw, self.bad = flaw, bad
+
+    def model(self):
+        import keras
+
+        return keras.Sequential([keras.Input((4,)), keras.layers.Dense(2, activation="softmax")])
+
+    def test(self):
+        return examples(300, 99)
+
+    def examples(self, client):
+        if client == self.bad and self.flaw == "raises":
+            raise OSError("the disk of this client is broken")
+        return 0 if client == self.bad else 100
+
+
+class InMemory(Halves, fl.Task):
+    def dataset(self):
+        return examples(1000, 0)
+
+    def client_indices(self, client):
+        return 100 * int(client) + np.arange(self.examples(client), dtype=np.int32)
+
+
+class Streamed(Halves, fl.StreamedTask):
+    def stream(self, client, seed):
+        import tensorflow as tf
+
+        return tf.data.Dataset.from_tensor_slices(tuple(examples(self.examples(client), 1)))
+"""
+
+
+@pytest.mark.tensorflow
+@pytest.mark.parametrize(
+    ("kind", "flaw"),
+    [
+        ("InMemory", "raises"),
+        ("Streamed", "empty"),
+        deeper("InMemory", "empty"),
+        deeper("Streamed", "raises"),
+    ],
+)
+def test_a_keras_model_learns_although_the_first_client_is_bad(
+    tmp_path: Path, kind: str, flaw: str
+) -> None:
+    (tmp_path / "halves.py").write_text(KERAS_TASKS)
+    task = {"name": f"halves.py:{kind}", "parameters": {"flaw": flaw, "bad": "0"}}
+    finished = run(tmp_path, flaw, tables={"task": task}, learning_rate=0.2, **ROUNDS)
+    assert finished.summary["accuracy"] > 0.9
+    assert [failed["client"] for failed in finished.summary["failed_clients"]] == ["0"]
+
+
+SITE = """
+import numpy as np
+import fluffle as fl
+
+
+class Mean(fl.ArrayTask):
+    def weights(self):
+        return {"mean": np.zeros(1, np.float32)}
+
+    def train(self, weights, client, rng, state):
+        return {"mean": (weights["mean"] + float(self.data_dir.read_text())) / 2}, 10, {}, {}
+
+    def evaluate(self, weights):
+        return {"loss": 0.0}
+"""
+ROUNDS_OF_SITES = """
+[experiment]
+versions = 4
+[task]
+name = "site.py:Mean"
+clients = 0
+[participation]
+residents = ["north", "south", "broken", "huge"]
+identity = "none"
+[aggregation]
+strategy = "fedavg"
+quorum = 4
+on_deadline = "extend"
+max_staleness = 0
+[evaluation]
+every_updates = 0
+"""
+
+
+@pytest.mark.slow
+def test_rounds_of_sites_go_on_without_one_that_stops_and_one_that_is_rejected(
+    tmp_path: Path, start: Start, rabbitmq: Any, federation: str
+) -> None:
+    (tmp_path / "site.py").write_text(SITE)
+    (tmp_path / "sites.toml").write_text(ROUNDS_OF_SITES)
+    np.savez(tmp_path / "first.npz", **{"trainable/mean": np.zeros(1, np.float32)})
+    place = ("--broker", rabbitmq.url, "--federation", federation)
+    files = ("--initial", tmp_path / "first.npz", "--out", tmp_path / "run")
+    aggregator = start("aggregator", tmp_path / "sites.toml", *place, *files)
+    for site, data in {"north": "0.2", "south": "0.4", "broken": "?", "huge": "1e20"}.items():
+        (tmp_path / site).write_text(data)
+        own = ("--task", f"{tmp_path / 'site.py'}:Mean", "--data", tmp_path / site)
+        start("worker", *place, "--client-id", site, *own)
+    assert aggregator.wait() == 0, aggregator.output
+    finished = fl.load(tmp_path / "run", code=tmp_path)
+    assert mean_of(finished) == pytest.approx(0.3 * (1 - 0.5**4))
+    failed = {entry["client"]: entry["times"] for entry in finished.summary["failed_clients"]}
+    assert failed == {"huge": 4, "broken": 1}

@@ -6,7 +6,7 @@ import inspect
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 
@@ -32,6 +32,7 @@ from fluffle.worker.tasks.frames import as_float32, column_names, numeric
 from fluffle.worker.tasks.origins import origin_of, tell_of
 from fluffle.worker.tasks.partitions import held_out, noisy, partition, tell_of_others
 from fluffle.worker.tasks.structure import count_of, is_structured, leaves, mapped, named_leaves
+from fluffle.worker.tasks.usable import first_usable_client
 
 if TYPE_CHECKING:
     import keras
@@ -322,7 +323,12 @@ class StreamedTask(Task):
 
     def dataset(self) -> Examples:
         """Returns the first examples of a stream, which show the shapes and types."""
-        for batch in batched(self.stream("0", 0).take(2), 2).as_numpy_iterator():
+
+        @cache
+        def first_batch(client: str) -> list[Any]:
+            return list(batched(self.stream(client, 0).take(2), 2).as_numpy_iterator())
+
+        for batch in first_batch(first_usable_client(self, lambda one: len(first_batch(one)))):
             return Examples(*batch[:2])
         return Examples(np.zeros(0), np.zeros(0))
 
