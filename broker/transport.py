@@ -83,7 +83,7 @@ class Envelope:
 
     @cached_property
     def _decoded(self) -> Message:
-        return decode(self.body)
+        return decode(self.body).with_headers(self.headers)
 
     def model(self) -> GlobalModel | None:
         """Returns the global model; None if the body does not match the headers."""

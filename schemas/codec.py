@@ -31,6 +31,7 @@ from pydantic import ValidationError
 from fluffle.base.sizes import MIB
 from fluffle.schemas import formats
 from fluffle.schemas.errors import DecodeError, NewerSchema
+from fluffle.schemas.facts import OPTIONAL
 from fluffle.schemas.messages import TYPES, Message
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
 
@@ -55,6 +56,8 @@ MAX_RANK = 8
 #: The largest length of ``data`` that fits into msgpack's bin32.
 MAX_DATA_BYTES = 2**32 - 1
 _ALIGN = 16
+#: Tensors follow the head, and an update's optional facts travel in a header.
+_NOT_IN_HEAD = frozenset(("tensors", *OPTIONAL))
 
 #: The bytes of a message, in any kind of buffer.
 Buffer = bytes | memoryview
@@ -91,7 +94,7 @@ def encoded_size(message: Message) -> int:
 
 
 def _parts_of(message: Message) -> tuple[dict[str, Any], Tensors | None]:
-    fields = {k: v for k, v in message.__dict__.items() if v is not None and k != "tensors"}
+    fields = {k: v for k, v in message.__dict__.items() if v is not None and k not in _NOT_IN_HEAD}
     fields["run"] = message.run.__dict__
     if (plan := fields.get("plan")) is not None:
         fields["plan"] = plan.model_dump(mode="python", exclude_none=True)

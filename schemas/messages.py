@@ -10,44 +10,25 @@ from operator import index
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, FiniteFloat, SkipValidation
+from pydantic import Field, FiniteFloat, SkipValidation
 
 from fluffle.schemas.errors import DecodeError
+from fluffle.schemas.facts import HEADER, Origin, UpdateFacts, from_json, to_json
+from fluffle.schemas.fields import (
+    MAX_METRICS,
+    Count,
+    ExampleCount,
+    Metrics,
+    Name,
+    Seconds,
+    Slots,
+    Strict,
+    Text,
+)
 from fluffle.schemas.masking import SEAL_BYTES, SIGNED_SEAL_BYTES, Member, set_digest
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.tensors import Tensors
 
-Count = Annotated[int, Field(ge=0, le=2**53)]
-#: Limits far above any honest value. Sums of millions of such values still fit into 64 bits.
-Bytes = Annotated[int, Field(ge=0, le=2**50)]
-ExampleCount = Annotated[int, Field(ge=0, le=2**40)]
-Seconds = Annotated[FiniteFloat, Field(ge=0, le=1e9)]
-Slots = Annotated[int, Field(ge=0, le=100_000)]
-Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,199}$")]
-Text = Annotated[str, Field(max_length=2000)]
-#: The largest number of entries in a map of a message, such as its metrics.
-MAX_METRICS = 64
-#: A metric's name has only characters that are safe in terminals, table heads and drawings. The
-#: name does not begin like a formula in a spreadsheet.
-_METRIC_NAME = re.compile(r"\w[\w .,:;@%/()+*^~#-]{0,63}")
-
-
-def _checked_name(name: str) -> str:
-    # A function, because pydantic's patterns define letters differently from Python's.
-    if not _METRIC_NAME.fullmatch(name):
-        raise ValueError(
-            "a metric's name may have at most 64 characters: letters, digits, blanks and "
-            ".,:;@%/()+*^~#-"
-        )
-    return name
-
-
-MetricName = Annotated[str, AfterValidator(_checked_name)]
-#: The largest absolute value of a metric. Only a training that diverged has metrics above this
-#: value.
-MAX_METRIC = 1e30
-Metric = Annotated[FiniteFloat, Field(ge=-MAX_METRIC, le=MAX_METRIC)]
-Metrics = Annotated[dict[MetricName, Metric], Field(max_length=MAX_METRICS)]
 #: The name of a client's state after a training. The name is empty before the client's first
 #: training.
 StateName = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
@@ -65,13 +46,7 @@ MAX_STALENESS = "max_staleness"
 _SHOWN = ("version", "attempt", "client", "turn", "base_version", "worker", "kind")
 
 
-class _Strict(BaseModel):
-    model_config = ConfigDict(
-        frozen=True, strict=True, extra="forbid", arbitrary_types_allowed=True
-    )
-
-
-class RunStamp(_Strict):
+class RunStamp(Strict):
     """Identifies a run and the aggregator process that leads the run. With these fields, receivers
     recognise messages of earlier runs and leaders.
 
@@ -85,7 +60,7 @@ class RunStamp(_Strict):
     epoch: Count
 
 
-class Message(_Strict):
+class Message(Strict):
     """A message. ``type`` is the message's name in the protocol and in RabbitMQ's UI."""
 
     type: ClassVar[str]
@@ -110,6 +85,10 @@ class Message(_Strict):
             if key in fields and fields[key] is not None:
                 headers[key] = fields[key]
         return headers
+
+    def with_headers(self, headers: Mapping[str, int | str]) -> Self:
+        """Returns this decoded message with the fields that travel only in its headers."""
+        return self
 
 
 class GlobalModel(Message):
@@ -181,25 +160,21 @@ class Assignment(Message):
         return self.assignment_id
 
 
-class _FromClient(Message):
-    """An answer to an assignment. ``update_id`` is the assignment's id.
-
-    A site has no assignments. Its ``update_id`` is ``resident_update_id``. Its ``turn`` is the
-    number of the version's attempt, counted from 1.
-    """
-
-    update_id: Name
-    client: Name
-    turn: Count
-    base_version: Count
-    worker: Name
+class _FromClient(Origin, Message):
+    """An answer to an assignment."""
 
     @property
     def message_id(self) -> str:
         return self.update_id
 
 
-class ClientUpdate(_FromClient):
+class _WithKind(_FromClient):
+    """A class of its own, because ``sends`` comes before the measurements in a message's bytes."""
+
+    sends: Literal["delta", "weights", "initial"]
+
+
+class ClientUpdate(UpdateFacts, _WithKind):
     """An update: the result of a client's local training.
 
     If ``sends`` is "delta", the ``trainable`` tensors are the trained weights minus the base
@@ -210,18 +185,21 @@ class ClientUpdate(_FromClient):
 
     type: ClassVar[str] = "client-update"
 
-    sends: Literal["delta", "weights", "initial"]
-    examples: ExampleCount
-    metrics: Metrics = Field(default_factory=dict)
-    #: ``train_s``: how long the training took. ``slot_s``: the time since the same slot finished
-    #: its last turn. The time includes the wait for the present turn.
-    train_s: Seconds = 0.0
-    slot_s: Seconds = 0.0
-    #: The bytes of global models that this worker has received since its last update.
-    received_bytes: Bytes = 0
     #: The state from which the client continued, if clients keep state.
     after: StateName | None = None
     tensors: Payload
+
+    def headers(self) -> dict[str, int | str]:
+        """See ``Message``. One header has the update's optional facts."""
+        headers = super().headers()
+        if optional := self.optional_facts():
+            headers[HEADER] = to_json(optional)
+        return headers
+
+    def with_headers(self, headers: Mapping[str, int | str]) -> Self:
+        """Returns this update with the optional facts in these headers."""
+        optional = from_json(headers.get(HEADER))
+        return self.model_copy(update=optional) if optional else self
 
 
 class ClientFailed(_FromClient):

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from fluffle.schemas.messages import Count, Metrics, Seconds
+from fluffle.schemas.fields import Count, Metrics, Seconds
 
 #: A glimpse names at most this many turns, and at most this many workers. The other turns and
 #: workers are only counted.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Self
+from typing import Any, Self
+
+from pydantic import Field
 
 from fluffle.aggregator.strategies.base import State
 from fluffle.schemas import (
@@ -15,47 +17,39 @@ from fluffle.schemas import (
     GlobalModel,
     UnmaskRequest,
 )
+from fluffle.schemas.facts import UpdateFacts
+
+_FACTS = tuple(UpdateFacts.model_fields)
 
 
-@dataclass(slots=True)
-class UpdateRecord:
-    """The facts that the ledger stores about an update that was added to the buffer. The ledger
-    does not store the update's tensors.
+class UpdateRecord(UpdateFacts):
+    """What the ledger stores about an update that was added to the buffer: its facts and what the
+    aggregator has measured, but not its tensors.
     """
 
-    update_id: str
-    client: str
-    turn: int
-    base_version: int
     staleness: int
-    examples: int
-    worker: str
-    metrics: dict[str, float] = field(default_factory=dict)
-    train_s: float = 0.0
-    slot_s: float = 0.0
-    received_bytes: int = 0
     #: The length of each group of tensors (``norms_of``).
-    norms: dict[str, float] = field(default_factory=dict)
+    norms: dict[str, float] = Field(default_factory=dict)
 
     @classmethod
     def of(
         cls, update: ClientUpdate, staleness: int, norms: dict[str, float] | None = None
     ) -> Self:
-        """Returns the facts that the ledger stores about this update."""
-        return cls(
-            update.update_id,
-            update.client,
-            update.turn,
-            update.base_version,
-            staleness,
-            update.examples,
-            update.worker,
-            update.metrics,
-            update.train_s,
-            update.slot_s,
-            update.received_bytes,
-            norms or {},
-        )
+        """Returns the record of this update."""
+        values = update.__dict__
+        fields = {name: values[name] for name in _FACTS}
+        fields["staleness"] = staleness
+        fields["norms"] = norms or {}
+        return cls.unchecked(fields)
+
+    @classmethod
+    def unchecked(cls, fields: dict[str, Any]) -> Self:
+        """Returns a record with a value for each field, without validating the values again. Every
+        update passes here, and ``model_construct`` takes several times as long.
+        """
+        record = cls.__new__(cls)
+        record.__setstate__({"__dict__": fields, "__pydantic_fields_set__": set(fields)})
+        return record
 
 
 @dataclass(frozen=True, slots=True)

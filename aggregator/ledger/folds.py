@@ -1,21 +1,31 @@
-"""Reads and writes aggregated updates in the ledger's table ``updates``."""
+"""Reads and writes the records of aggregated updates.
+
+The table ``updates`` has a column for each required fact (``schemas.facts``). The table
+``optional_facts`` has the other facts as JSON. It is created with its first row, and is not a part
+of the ledger's format, so that earlier releases can still read and continue the run.
+"""
 
 from __future__ import annotations
 
 import json
 import sqlite3
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
 from operator import attrgetter
 from typing import Any
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.schemas import facts
 
-#: The column of each field of ``UpdateRecord``, an aggregated update.
-COLUMNS = {f.name: f.name for f in fields(UpdateRecord)} | {"received_bytes": "bytes_down"}
+_FIELDS = [name for name in UpdateRecord.model_fields if name not in facts.OPTIONAL]
+#: The column of each field in the table ``updates``.
+COLUMNS = {name: name for name in _FIELDS} | {"received_bytes": "bytes_down"}
 #: Fields that are kept as JSON.
 _JSON = ("metrics", "norms")
 _fields = attrgetter(*COLUMNS)
+
+_OPTIONAL_TABLE = (
+    "CREATE TABLE IF NOT EXISTS optional_facts (update_id TEXT PRIMARY KEY, facts TEXT NOT NULL)"
+)
 
 
 def insert_folds(
@@ -35,6 +45,22 @@ def insert_folds(
             for i, fold in enumerate(folds)
         ),
     )
+    rows = [
+        (fold.update_id, facts.to_json(optional))
+        for fold in folds
+        if (optional := fold.optional_facts())
+    ]
+    if rows:
+        db.execute(_OPTIONAL_TABLE)
+        db.executemany("INSERT OR REPLACE INTO optional_facts VALUES (?, ?)", rows)
+
+
+def optional_facts(db: sqlite3.Connection) -> dict[str, dict[str, Any]]:
+    """Returns the optional facts of the updates that have some, by update id."""
+    if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'optional_facts'").fetchone():
+        return {}
+    rows = db.execute("SELECT update_id, facts FROM optional_facts")
+    return {update_id: facts.from_json(text) for update_id, text in rows}
 
 
 def buffered_folds(db: sqlite3.Connection) -> list[UpdateRecord]:
@@ -49,13 +75,14 @@ def version_folds(db: sqlite3.Connection, version: int) -> list[UpdateRecord]:
 
 
 def _select(db: sqlite3.Connection, where: str, *parameters: object) -> list[UpdateRecord]:
+    """The records have no optional facts, because no decision depends on these."""
     columns = ", ".join(COLUMNS.values())
-    rows = db.execute(f"SELECT {columns} FROM updates WHERE {where}", parameters)
-    found = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
-    return [
-        UpdateRecord(**values | {name: json.loads(values[name]) for name in _JSON})
-        for values in found
-    ]
+    records = []
+    for row in db.execute(f"SELECT {columns} FROM updates WHERE {where}", parameters).fetchall():
+        values = dict(zip(COLUMNS, row, strict=True))
+        values |= {name: json.loads(values[name]) for name in _JSON}
+        records.append(UpdateRecord.unchecked(values | dict.fromkeys(facts.OPTIONAL)))
+    return records
 
 
 def _values(fold: UpdateRecord) -> list[Any]:

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.norms import VERSIONS
 from fluffle.aggregator.ledger.client_cache import read_entries
-from fluffle.aggregator.ledger.folds import buffered_folds, version_folds
+from fluffle.aggregator.ledger.folds import buffered_folds, optional_facts, version_folds
 from fluffle.aggregator.ledger.schema import SCHEMA, migrate, schema_of
 from fluffle.aggregator.ledger.wal import examine_log
 from fluffle.aggregator.ledger.weights import Store
@@ -252,6 +252,10 @@ class LedgerReader:
         """
         for version in range(1, self.latest_version() + 1):
             yield version, version_folds(self._db, version)
+
+    def optional_facts(self) -> dict[str, dict[str, Any]]:
+        """Returns the optional facts of the updates that have some, by update id."""
+        return optional_facts(self._db)
 
     def client_states(self) -> dict[str, str]:
         """Returns for each client the name of the state that the client had after its last update.

@@ -92,7 +92,18 @@ def test_what_is_cached_holds_no_message_and_cannot_be_written_into() -> None:
 
 
 def record(ledger: Ledger, version: int, state: State, clients: list[str]) -> None:
-    folds = [UpdateRecord(f"{version}:{c}:{i}", c, 1, 0, 0, 1, "w") for i, c in enumerate(clients)]
+    folds = [
+        UpdateRecord(
+            update_id=f"{version}:{c}:{i}",
+            client=c,
+            turn=1,
+            base_version=0,
+            staleness=0,
+            examples=1,
+            worker="w",
+        )
+        for i, c in enumerate(clients)
+    ]
     ledger.make_version(MakeVersion(version, state, "quorum", folds, 0), {}, 0.0, keep=2)
 
 

@@ -33,7 +33,15 @@ def state(value: float) -> dict[str, Any]:
 
 def fold(turn: int, base_version: int = 0, staleness: int = 0) -> UpdateRecord:
     client = str(turn % 10)
-    return UpdateRecord(f"run:{turn}:{client}", client, turn, base_version, staleness, 10, "w")
+    return UpdateRecord(
+        update_id=f"run:{turn}:{client}",
+        client=client,
+        turn=turn,
+        base_version=base_version,
+        staleness=staleness,
+        examples=10,
+        worker="w",
+    )
 
 
 def opened(folder: Path, experiment: Experiment | None = None) -> Ledger:

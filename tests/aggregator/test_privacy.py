@@ -176,7 +176,15 @@ def test_epsilon_follows_the_client_who_took_part_most(tmp_path: Path) -> None:
         for client in clients:
             turn += 1
             folds.append(
-                UpdateRecord(f"run:{turn}:{client}", client, turn, max(0, version - 1), 0, 1, "w")
+                UpdateRecord(
+                    update_id=f"run:{turn}:{client}",
+                    client=client,
+                    turn=turn,
+                    base_version=max(0, version - 1),
+                    staleness=0,
+                    examples=1,
+                    worker="w",
+                )
             )
         state = {"model/trainable/0": np.zeros(1, np.float32)}
         ledger.make_version(MakeVersion(version, state, "quorum", folds, turn + 1), {}, 1.0, 3)
@@ -263,7 +271,9 @@ def test_what_may_have_broken_it_is_said_beside_epsilon(tmp_path: Path) -> None:
         reason="the training diverged",
     )
     ledger.record_failure(failed)
-    fold = UpdateRecord("run:2:1", "1", 2, 0, 0, 1, "w")
+    fold = UpdateRecord(
+        update_id="run:2:1", client="1", turn=2, base_version=0, staleness=0, examples=1, worker="w"
+    )
     ledger.make_version(MakeVersion(1, state, "deadline", [fold], 3), {}, 2.0, 3)
     # Then both are said, and the adjacency
     found = summarise(ledger)["privacy"]

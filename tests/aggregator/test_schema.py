@@ -142,6 +142,11 @@ def test_only_the_ledgers_room_and_its_checks_have_queries() -> None:
         if asks.search(file.read_text(encoding="utf-8"))
     }
     # The helper of secure aggregation has a ledger of its own.
-    own = ("aggregator/ledger/", "aggregator/verify/", "src/fluffle/helper/ledger.py")
+    own = (
+        "aggregator/ledger/",
+        "aggregator/replication/",
+        "aggregator/verify/",
+        "src/fluffle/helper/ledger.py",
+    )
     assert [file for file in sorted(found) if not file.startswith(own)] == []
     assert any(file.startswith(own[0]) for file in found)

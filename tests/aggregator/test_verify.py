@@ -470,7 +470,15 @@ def test_versions_from_before_a_site_joined_have_their_own_quorum(tmp_path: Path
 
     ledger = ledger_of("a")
     ledger.make_version(made(0), {}, 0.0, keep=3)
-    update = UpdateRecord(resident_update_id("run", "a", 0, 0), "a", 1, 0, 0, 10, "a")
+    update = UpdateRecord(
+        update_id=resident_update_id("run", "a", 0, 0),
+        client="a",
+        turn=1,
+        base_version=0,
+        staleness=0,
+        examples=10,
+        worker="a",
+    )
     ledger.make_version(made(1, update), {}, 0.0, keep=3)
     ledger.close()
     # When others join it

@@ -42,7 +42,7 @@ def write_crowd(folder: Path, clients: int = 1000, versions: int = 500, name: st
     ledger.lead()
     for version in range(versions):
         folds = [
-            UpdateRecord(
+            UpdateRecord.model_construct(  # with names that no message could have
                 **{"update_id": f"run:{turn}", "client": str(turn % clients), "turn": turn + 1},
                 **{"base_version": 0, "staleness": version, "examples": 10, "slot_s": 1.0},
                 worker=f"{name * 200}{turn % clients}",

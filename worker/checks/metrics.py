@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.messages import MAX_METRICS
+from fluffle.schemas.fields import MAX_METRICS
 from fluffle.worker.tasks.losses import named_accuracy
 
 if TYPE_CHECKING:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -19,8 +18,9 @@ from fluffle.schemas import (
     UserError,
     transforms,
 )
+from fluffle.schemas.fields import MAX_METRIC, MAX_METRICS
 from fluffle.schemas.masking import masked_spec
-from fluffle.schemas.messages import MAX_METRIC, MAX_METRICS, metric_name, state_name
+from fluffle.schemas.messages import metric_name, state_name
 from fluffle.schemas.tensors import DTYPES, not_finite, spec
 from fluffle.schemas.transforms import Draws
 from fluffle.worker.services.client_state import ClientStates
@@ -30,24 +30,11 @@ from fluffle.worker.training.interface import TrainingResult
 from fluffle.worker.training.seeds import Streams
 
 
-@dataclass(slots=True)
-class Account:
-    """Facts that an update reports in addition to the result of the training: the worker's name,
-    times and traffic.
-    """
-
-    worker: str
-    #: Seconds since the slot's previous turn ended, including the time that the slot waited.
-    slot_s: float
-    #: Bytes of models received since the previous update.
-    received_bytes: int
-
-
 def make_update(
     step: Train,
     trained: TrainingResult,
     state: Tensors | None,
-    account: Account,
+    facts: Mapping[str, Any],
     noise: Callable[[], np.random.Generator],
     mask: Mask | None = None,
     checked: Tensors | None = None,
@@ -55,6 +42,7 @@ def make_update(
     """Returns the update to send (deltas or weights, as the plan defines) and the client's next
     state.
 
+    facts: the facts that only the caller knows, such as ``worker``; see ``schemas.facts``.
     state, noise, mask: the arguments of ``outgoing``.
     checked: the result of ``to_send``, if the caller has already found that it is finite.
     Raises: UserError if the training diverged. No aggregator could use such an update.
@@ -68,18 +56,23 @@ def make_update(
         client=assignment.client,
         turn=assignment.turn,
         base_version=model.version,
-        worker=account.worker,
         sends=model.plan.sends,
         examples=trained.examples,
         metrics=defined(metrics),
         train_s=trained.seconds,
-        slot_s=account.slot_s,
-        received_bytes=account.received_bytes,
         after=assignment.after,
         tensors=to_send(step, trained) if checked is None else checked,
+        **facts_of_turn(step),
+        **facts,
     )
     update, memory = outgoing(update, model.plan, state, noise, mask)
     return update, trained.state | memory
+
+
+def facts_of_turn(step: Train) -> dict[str, Any]:
+    """Returns the optional facts of an update that are known before its training."""
+    is_straggler = step.epochs not in (None, step.model.plan.training.epochs)
+    return {"straggler_epochs": step.epochs} if is_straggler else {}
 
 
 def to_send(step: Train, trained: TrainingResult) -> Tensors:

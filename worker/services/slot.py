@@ -40,7 +40,6 @@ from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services import turn as steps
 from fluffle.worker.services.answers import (
-    Account,
     failed_update,
     initial_update,
     load_state,
@@ -271,9 +270,13 @@ class Slot:
             with self._span.start("train", base_version=step.model.version):
                 trained = trainer.train(step.model.tensors, step.job(state), stop)
             self._live_on(step.takes_s(trained.examples) - trained.seconds, step.model)
-            account = Account(self._worker.worker_id, self._slot_s(), self._worker.take_received())
+            facts = {
+                "worker": self._worker.worker_id,
+                "slot_s": self._slot_s(),
+                "received_bytes": self._worker.take_received(),
+            }
             with self._span.start("encode"):
-                update, kept = make_update(step, trained, state, account, np.random.default_rng)
+                update, kept = make_update(step, trained, state, facts, np.random.default_rng)
                 if kept and state is None:  # some tasks with keep_state keep no state
                     self._warn_lost_state(step.assignment)
                 save_state(self._worker.states, step, kept)

@@ -49,6 +49,7 @@ from fluffle.schemas import (
     Plan,
     UserError,
 )
+from fluffle.schemas.facts import HEADER
 from fluffle.schemas.steps import Clip
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
@@ -245,6 +246,9 @@ class Gate:
         metrics = {k: v for k, v in update.metrics.items() if self._policy.metric_leaves(k)}
         if len(metrics) < len(update.metrics):
             update = update.model_copy(update={"metrics": metrics})
+        # Optional facts could describe the data, so the policy treats them as metrics.
+        if hidden := [n for n in update.optional_facts() if not self._policy.metric_leaves(n)]:
+            update = update.model_copy(update=dict.fromkeys(hidden))
         if plan.secure is not None:
             try:
                 update = self._masker(update, plan.secure)
@@ -378,6 +382,6 @@ def _about(envelope: Envelope) -> dict[str, object]:
         message = envelope.message()
     except DecodeError:
         return {"type": "unreadable", **about}
-    headers, names = message.headers(), ("run_id", "version", "base_version")
+    headers, names = message.headers(), ("run_id", "version", "base_version", HEADER)
     shown: dict[str, object] = {name: headers[name] for name in names if name in headers}
     return {"type": message.type, "message_id": message.message_id, **about, **shown}

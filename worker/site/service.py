@@ -46,7 +46,7 @@ from fluffle.schemas import (
 from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_tried_trainer
-from fluffle.worker.services.answers import Account, failed_update, make_update
+from fluffle.worker.services.answers import failed_update, make_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.incoming import models
 from fluffle.worker.services.masker import masked_later
@@ -286,12 +286,14 @@ class ResidentService(Service):
             kept = trained.state
             of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=kept))
             received, self._received = self._received, 0
-            account = Account(self._client, time.perf_counter() - started, received)
+            facts = {
+                "worker": self._client,
+                "slot_s": time.perf_counter() - started,
+                "received_bytes": received,
+            }
             # Pass None as the state, so that the steps use no error feedback: a site does not know
             # which of its updates was counted last.
-            update, _ = make_update(
-                step, trained, None, account, np.random.default_rng, masked_later
-            )
+            update, _ = make_update(step, trained, None, facts, np.random.default_rng, masked_later)
             if model.plan.keeps_state:
                 states.save(turn, kept)
         except BaseException as error:  # after an error in a task, the site skips only one version

@@ -6,6 +6,7 @@ By default, Flower sends usage statistics. Processes of Fluffle do not send Flow
 
 from __future__ import annotations
 
+import importlib
 import logging
 import os
 import sys
@@ -48,7 +49,7 @@ except ModuleNotFoundError as error:
 try:
     from flwr.compat.common import recorddict_compat as recorddict_compat
 except ImportError:
-    from flwr.common import recorddict_compat as recorddict_compat
+    recorddict_compat = importlib.import_module("flwr.common.recorddict_compat")
 
 # Flower reads the variable when it is imported, which may have been earlier.
 sys.modules[event.__module__].FLWR_TELEMETRY_ENABLED = "0"  # type: ignore[attr-defined]

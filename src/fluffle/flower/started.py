@@ -190,7 +190,8 @@ class Components(Started):
         few = self._enough_to_configure(grid.count)
         for manager, count in ((self._clients, grid.count), (self._few, few)):
             for client in range(count):
-                manager.register(_Proxy(str(client)))
+                proxy: Any = _Proxy(str(client))
+                manager.register(proxy)
         self._initial: Any = None
 
     def initial(self, ask: Ask) -> Arrays:

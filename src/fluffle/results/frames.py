@@ -27,13 +27,15 @@ def update_rows(folder: Path) -> list[Row]:
     """Returns a row for each aggregated update, ordered by version and arrival.
 
     ``version`` is the version in which the update was counted; None if it was not counted.
-    ``train_…`` are the client's training metrics.
+    ``train_…`` are the client's training metrics. An update's optional facts have their own names.
     """
     with opened(folder) as ledger:
         found = updates(ledger, [*_OF_UPDATE, "metrics"])
+        optional = ledger.optional_facts()
     rows = []
     for *values, metrics in found:
         row: Row = dict(zip(_OF_UPDATE, values, strict=True))
+        row |= optional.get(str(row["update_id"]), {})
         rows.append(row | {f"train_{name}": v for name, v in json.loads(metrics).items()})
     return rows
 

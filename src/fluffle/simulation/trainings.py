@@ -23,7 +23,7 @@ from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import engine_of, make_trainer
 from fluffle.worker.services.answers import (
-    Account,
+    facts_of_turn,
     load_state,
     make_update,
     payload_bytes,
@@ -75,8 +75,8 @@ class Training:
         Raises: UserError if the training diverged.
         """
         trained.seconds = self.seconds
-        account = Account(WORKER, 0.0, payload_bytes(self.step.model.tensors))
-        update, kept = make_update(self.step, trained, state, account, self._noise, checked=checked)
+        facts = {"worker": WORKER, "received_bytes": payload_bytes(self.step.model.tensors)}
+        update, kept = make_update(self.step, trained, state, facts, self._noise, checked=checked)
         if self.begun is None:
             return update, kept
         arrives = self.trained_at + self.begun.outcome.upload_s(payload_bytes(update.tensors))
@@ -125,7 +125,8 @@ class Trainings:
     ) -> PendingTraining:
         """Begin a training on this number of examples, whose result is due at this virtual time."""
         if (known := self._recorded.find(step)) is not None:
-            return PendingTraining(lambda: (known, {}), lambda: None)
+            reused = known.model_copy(update=facts_of_turn(step))
+            return PendingTraining(lambda: (reused, {}), lambda: None)
         # A round ends with its last training, so long trainings must not begin last.
         in_round = step.assignment.exact_version
         length = examples * (step.epochs or 1) if in_round else 0

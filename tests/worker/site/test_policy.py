@@ -138,6 +138,22 @@ def test_what_nothing_is_said_about_passes_and_all_of_it_is_in_the_log(tmp_path:
 
 
 @pytest.mark.parametrize(
+    ("policy", "facts"),
+    [({}, '{"straggler_epochs":2}'), ({"metrics": {"may_leave": ["loss"]}}, None)],
+)
+def test_optional_facts_leave_like_metrics_and_are_in_the_log(
+    tmp_path: Path, policy: dict[str, Any], facts: str | None
+) -> None:
+    site = Site(tmp_path, policy)
+    site.model()
+    site.send()
+    (update,) = site.taken()
+    site.gate.submit(Envelope.of(update.model_copy(update={"straggler_epochs": 2})))
+    assert site.leader.receive(0.0).envelope.headers.get("facts") == facts
+    assert [*audit.read(site.path)][-2].get("facts") == facts
+
+
+@pytest.mark.parametrize(
     ("policy", "steps", "why"),
     [
         ({"steps": {"clip_norm": 1.0}}, [], "requires that updates are clipped to 1 or less"),
