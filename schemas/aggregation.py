@@ -50,10 +50,12 @@ class AggregationTable(Table):
     of_everybody: ClassVar[bool] = False
 
     #: A strategy of docs/strategies.md or of an installed package, or FILE.py:Class beside the
-    #: experiment file.
-    strategy: str = "fedbuff"
+    #: experiment file. Default: paced; but fedbuff for cohorts, with [privacy], or if you set one
+    #: of fedbuff's own keys.
+    strategy: str = "paced"
     #: The number of updates that closes the buffer (K). Default: 1 for fedasync and ringmaster, the
-    #: cohort's size in cohort mode, else 3.
+    #: cohort's size in cohort mode, else 3. For paced, a fifth of the clients that train at the
+    #: same time if that is more than 3.
     quorum: int | None = Field(None, ge=1)
     #: What closes the buffer. updates: the number of updates reaches the quorum. clients: the same,
     #: but several updates of one client count as one. examples: the number of training examples of
@@ -93,6 +95,16 @@ class AggregationTable(Table):
 
     def check(self, experiment: Experiment) -> None:
         """Raises: ValueError if the strategy does not fit the rest of the experiment."""
+
+    def default_quorum(self, clients: int) -> int:
+        """Returns the default quorum if this many clients train concurrently."""
+        return min(3, clients)
+
+    def step_length(self, staleness: int) -> float | None:
+        """Returns which multiple of a buffer's mean delta is added to the model if all updates have
+        this staleness. None if the strategy's steps are no fixed multiple.
+        """
+        return None
 
     def least_updates(self, quorum: int) -> int:
         """How many updates the strategy needs to make a version."""
@@ -153,6 +165,24 @@ def own_keys(table: type[AggregationTable]) -> list[str]:
     return [name for name in table.model_fields if name not in AggregationTable.model_fields]
 
 
+def keeps_fedbuff(document: Mapping[str, Any]) -> bool:
+    """Returns whether an experiment that names no strategy gets fedbuff instead of paced.
+
+    Cohorts have no staleness to follow, the noise of [privacy] is chosen for whole steps, and a key
+    of FedBuff's formula asks for this formula.
+    """
+    table = document.get("aggregation", {})
+    if not isinstance(table, Mapping) or "strategy" in table:
+        return False
+    participation = document.get("participation")
+    if isinstance(participation, Mapping):
+        mode = participation.get("mode")
+    else:
+        mode = getattr(participation, "mode", None)
+    has_formula_key = any(key in table for key in own_keys(keys_of("fedbuff")))
+    return mode == "cohort" or document.get("privacy") is not None or has_formula_key
+
+
 def of_strategy(value: Any, info: ValidationInfo) -> Any:
     """Convert the table ``[aggregation]`` of an experiment file to an object of its strategy's
     class.
@@ -161,7 +191,7 @@ def of_strategy(value: Any, info: ValidationInfo) -> Any:
     """
     if not isinstance(value, Mapping):
         return value
-    name = value.get("strategy", "fedbuff")
+    name = value.get("strategy", "paced")
     if not isinstance(name, str):
         return value
     table, stored = keys_of(name), info.context == STORED

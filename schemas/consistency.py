@@ -134,7 +134,7 @@ def _check_personal(experiment: Experiment) -> None:
 
 def _check_quorum(experiment: Experiment, stored: bool) -> None:
     aggregation, quorum, residents = experiment.aggregation, experiment.quorum, experiment.residents
-    most = experiment.concurrency + len(residents)
+    most = experiment.in_flight
     if quorum > most:
         cohort = experiment.participation.mode == "cohort"
         others = "participation.residents, " if residents else ""

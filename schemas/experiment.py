@@ -17,7 +17,7 @@ from pydantic import (
 )
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
-from fluffle.schemas.aggregation import STORED, Aggregation
+from fluffle.schemas.aggregation import STORED, Aggregation, keeps_fedbuff
 from fluffle.schemas.consistency import check_consistent
 from fluffle.schemas.data import VALIDATION, PartitionTable, TaskTable
 from fluffle.schemas.devices import DevicesTable
@@ -142,6 +142,11 @@ class Experiment(Table):
         return min(self.participation.concurrency or self.task.clients, self.task.clients)
 
     @property
+    def in_flight(self) -> int:
+        """How many clients can train at the same time: simulated ones and sites together."""
+        return self.concurrency + len(self.residents)
+
+    @property
     def keeps_weights(self) -> bool:
         """Whether clients have personal weights, which they do not send."""
         return self.weights is not None and self.weights.keep is not None
@@ -182,7 +187,10 @@ class Experiment(Table):
             return 1
         if self.participation.mode == "cohort":
             return self.sampled
-        return min(3, self.concurrency + len(self.residents))
+        if self.secure_aggregation is not None:
+            # The scale of masked values depends on the quorum, and must not change as sites join.
+            return min(3, self.in_flight)
+        return self.aggregation.default_quorum(self.in_flight)
 
     @property
     def samples_secretly(self) -> bool:
@@ -269,6 +277,15 @@ class Experiment(Table):
         if there or not (decides or measured):
             return document
         return {**document, "task": {**task, "validation": VALIDATION}}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_strategy(cls, document: Any) -> Any:
+        """Name the default strategy if other keys decide it."""
+        if not isinstance(document, Mapping) or not keeps_fedbuff(document):
+            return document
+        table = {"strategy": "fedbuff", **document.get("aggregation", {})}
+        return {**document, "aggregation": table}
 
     @model_validator(mode="after")
     def _consistent(self, info: ValidationInfo) -> Self:

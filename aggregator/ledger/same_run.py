@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 
 from fluffle.schemas import Experiment
+from fluffle.schemas.aggregation import AggregationTable, keys_of
 from fluffle.schemas.data import VALIDATION
 from fluffle.schemas.device_tables import is_path
 from fluffle.schemas.table import MayChange
@@ -56,7 +57,7 @@ def as_begun(experiment: Experiment, stored: Experiment) -> Experiment:
     """Returns the experiment with the defaults that applied when its run began. A later release may
     have changed these defaults. ``stored``: the experiment in the run's ledger.
     """
-    task, table, before = experiment.task, experiment.aggregation, stored.aggregation
+    task = experiment.task
     share = stored.task.validation
     # The default share depends on the keys that end a run, and the user may change these keys. But
     # if the share changed, the training data of every client would change, too.
@@ -64,13 +65,13 @@ def as_begun(experiment: Experiment, stored: Experiment) -> Experiment:
         part = f"{share:.0%} of the examples" if share else "no examples"
         _log.info(f"this run still uses {part} for validation, as at its start")
         task = task.model_copy(update={"validation": share})
-    for key in _RULES if before.strategy == table.strategy else ():
-        value = getattr(before, key, None)
-        if value is not None and getattr(table, key, None) is None:
+    table = aggregation_as_begun(experiment, stored)
+    for key, given in experiment.aggregation:
+        if (value := getattr(table, key)) != given:
+            kept = "deltas" if value is None else value  # only ``averages`` can return to None
             _log.info(
-                f"this run still uses aggregation.{key} = {value!r}, the value with which it began"
+                f"this run still uses aggregation.{key} = {kept!r}, the value with which it began"
             )
-            table = table.model_copy(update={key: value})
     for key in ("trace", "hardware"):
         path = stored.devices and getattr(stored.devices, key)
         if path and is_path(path) and experiment.devices and getattr(experiment.devices, key):
@@ -79,3 +80,29 @@ def as_begun(experiment: Experiment, stored: Experiment) -> Experiment:
                 "not the contents of the file. The run continues with the present contents."
             )
     return experiment.model_copy(update={"task": task, "aggregation": table})
+
+
+def aggregation_as_begun(experiment: Experiment, stored: Experiment) -> AggregationTable:
+    """Returns the experiment's ``[aggregation]`` with the defaults with which ``stored`` began."""
+    table = experiment.aggregation
+    before = stored.aggregation
+    if "strategy" not in table.model_fields_set and before.strategy == "fedbuff":
+        # FedBuff was the default before 0.3.0.
+        keys = table.model_dump(exclude_unset=True)
+        return keys_of("fedbuff").model_validate({"strategy": "fedbuff", **keys})
+    if before.strategy != table.strategy:
+        return table
+    for key in _RULES:
+        value = getattr(before, key, None)
+        if value is not None and getattr(table, key, None) is None:
+            table = table.model_copy(update={key: value})
+    # Before 0.3.0, the built-in experiment "mnist" set the staleness, and "seed" averaged deltas.
+    is_mnist = stored.experiment.name == "mnist"
+    was_polynomial = getattr(before, "staleness", None) == "polynomial"
+    if is_mnist and was_polynomial and "staleness" not in table.model_fields_set:
+        table = table.model_copy(update={"staleness": "polynomial"})
+    averages = getattr(table, "averages", None)
+    is_seed = stored.experiment.name == "seed"
+    if averages and getattr(before, "averages", None) is None and (is_seed or averages == "deltas"):
+        table = table.model_copy(update={"averages": None})
+    return table

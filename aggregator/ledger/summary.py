@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from fluffle.aggregator.ledger import sums
+from fluffle.aggregator.ledger.decline import decline_of
 from fluffle.aggregator.ledger.failed_clients import failed_clients
 from fluffle.aggregator.ledger.personal import personal
 from fluffle.aggregator.ledger.privacy import privacy_of
@@ -40,6 +41,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     kept, kept_bytes = ledger.kept()
     elapsed_s = round(now.elapsed_s, 3)
     fraction = now.train_fraction
+    decline = decline_of(ledger)
     return {
         "run_id": now.run_id,
         "status": now.status,
@@ -57,6 +59,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "by_client": now.by_client or None,
         "personal": personal(ledger),
         "evaluated_version": now.evaluated_version,
+        "decline": asdict(decline) if decline else None,
         "wall_s": elapsed_s,
         "virtual_s": elapsed_s if now.virtual else None,
         "updates_per_s": round(now.counted / since_first_s, 3) if since_first_s else None,

@@ -10,11 +10,10 @@ deltas::
     w_{t+1} <- w_t + sum_k (n_k / n) s(tau_k) Delta_k,   Delta_k = w_k^{t+1} - w_{t - tau_k}
 
 In the paper, updates are never stale. In concurrent mode, clients start from different versions.
-The mean of the clients' weights would undo what the model has learned since these versions. So
-Fluffle uses the second equation in concurrent mode. Fluffle also uses the second equation if other
-steps, such as noise, are applied to updates, because these steps need deltas. The preview of
-0.1.0 averaged s(tau) n_k w_k in concurrent mode. Runs that were started with that release continue
-with this equation, because their ledgers are read with ``averages = "weights"``.
+The first equation (``averages = "weights"``) then partly undoes what the model has learned since
+these versions, but it cannot diverge. The second equation is the default. It learns faster, but
+diverges if many more clients train than a buffer holds. Steps such as noise need deltas, so they
+always use the second equation.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ from fluffle.aggregator.strategies.operations import Plain, add_all_to_buffer, m
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.staleness import Staleness, constant
 from fluffle.schemas import ClientUpdate, Experiment
+from fluffle.schemas.table import NoEffect
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,15 +58,29 @@ class FedAvgParameters(WeightedParameters):
     """Add the mean update to the model."""
 
     strategy: Literal["fedavg"] = "fedavg"
-    #: In concurrent mode, "weights" averages the clients' weights. This average partly undoes what
-    #: other clients have learned in the meantime. Runs that were started with the preview of 0.1.0
-    #: use "weights". Default: average the clients' deltas.
-    averages: Literal["weights"] | None = None
+    #: What is averaged in concurrent mode. weights: the clients' weights. This average partly
+    #: undoes what other clients have learned in the meantime, but cannot diverge. deltas: the
+    #: clients' deltas, whose mean is added to the model. Default: deltas.
+    averages: Literal["weights", "deltas"] | None = None
+
+    def check(self, experiment: Experiment) -> None:
+        """Raises: NoEffect if ``averages`` cannot be followed; ValueError as the base class."""
+        super().check(experiment)
+        if self.averages == "weights" and _needs_deltas(experiment):
+            why = "with [[update]], [privacy] or [secure_aggregation], which need deltas"
+            raise NoEffect("aggregation.averages", why)
+
+    def step_length(self, staleness: int) -> float | None:
+        """Returns s(tau) if deltas are averaged."""
+        return None if self.averages == "weights" else self.s(staleness)
 
     def make(self, experiment: Experiment) -> Strategy:
-        """Make a strategy that averages weights for cohorts, and deltas otherwise."""
+        """Make a strategy that averages weights for cohorts, and by default deltas otherwise."""
         of_weights = experiment.participation.mode == "cohort" or self.averages == "weights"
-        on_the_way = experiment.update or experiment.privacy or experiment.secure_aggregation
-        if of_weights and not on_the_way:
+        if of_weights and not _needs_deltas(experiment):
             return FedAvg(self.weighting, self.s)
         return FedOpt(Sgd(1.0), self.weighting, self.s)
+
+
+def _needs_deltas(experiment: Experiment) -> bool:
+    return bool(experiment.update or experiment.privacy or experiment.secure_aggregation)

@@ -48,6 +48,12 @@ class FedBuffParameters(OptimizerParameters):
     #: 1 up to tau = b, then 1 / (a (tau - b) + 1).
     staleness: Literal["constant", "polynomial", "hinge"] = "polynomial"
 
+    def step_length(self, staleness: int) -> float | None:
+        """Returns eta s(tau) if the server takes plain steps."""
+        if self.server_optimizer != "sgd":
+            return None
+        return (self.server_learning_rate or 1.0) * self.s(staleness)
+
     def make(self, experiment: Experiment) -> FedBuff:
         """Make FedBuff with these parameters."""
         return FedBuff(self.optimizer, self.s)

@@ -26,8 +26,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from fluffle.aggregator.strategies.base import State, Strategy, model_of
-from fluffle.aggregator.strategies.operations import Wrapper, is_exact, refuse_without_noise
-from fluffle.aggregator.strategies.staleness import Staleness, StalenessParameters
+from fluffle.aggregator.strategies.operations import (
+    Wrapper,
+    is_exact,
+    note_stalenesses,
+    refuse_without_noise,
+)
+from fluffle.aggregator.strategies.staleness import Staleness, constant
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
 from fluffle.schemas.masking import SEAL, WORDS, Words, add_words, masked_spec, real
 from fluffle.schemas.secure import run_scale
@@ -63,11 +68,10 @@ class Masked(Wrapper):
         table, aggregation = experiment.secure_aggregation, experiment.aggregation
         if table is None:
             return inner
-        assert isinstance(aggregation, StalenessParameters), "no other strategy is linear"
         by_examples = getattr(aggregation, "weighting", "uniform") == "examples"
         return cls(
             inner,
-            aggregation.s,
+            getattr(aggregation, "s", constant),
             experiment.admission.max_examples if by_examples else None,
             table.max_weight,
             run_scale(experiment),
@@ -111,6 +115,7 @@ class Masked(Wrapper):
             total = total.copy()
         add_words(total, words, weight)
         state[_TOTAL] = total
+        note_stalenesses(state, [staleness])
         seal = np.asarray(update.tensors[SEAL], np.uint8)
         for key, value in ((_SEALS, seal), (_WEIGHTS, weight), (_SHARES, share)):
             row = np.array([value])

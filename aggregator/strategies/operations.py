@@ -26,6 +26,7 @@ from fluffle.schemas.tensors import FROZEN, Array, is_float
 _MODEL = "model/"
 _SUM = "buffer/sum/"
 _EXACT = "buffer/exact/"
+_STALENESSES = "buffer/stalenesses"
 
 
 def with_model(weights: Tensors, optimizer: ServerOptimizer | None = None) -> State:
@@ -151,6 +152,16 @@ def count(state: State, name: str, value: float) -> None:
     """Add ``value`` to the buffer's number with this name, ``buffer/<name>``."""
     before = state.get(f"buffer/{name}")
     state[f"buffer/{name}"] = np.array(value + (0.0 if before is None else before.item()))
+
+
+def note_stalenesses(state: State, stalenesses: Sequence[int]) -> None:
+    """Add the stalenesses of updates to the buffer's list of them."""
+    state[_STALENESSES] = np.append(state.get(_STALENESSES, np.zeros(0, np.int64)), stalenesses)
+
+
+def stalenesses_of(state: State) -> list[int]:
+    """Returns what ``note_stalenesses`` has added to the open buffer."""
+    return state[_STALENESSES].tolist() if _STALENESSES in state else []
 
 
 def buffered(state: State, name: str) -> float:

@@ -49,10 +49,8 @@ experiment: |
   mode = "concurrent"          # a client trains again as soon as its update arrives
 
   [aggregation]
-  strategy = "fedbuff"         # arXiv 2106.06639
   quorum = 3
   deadline_s = 10.0
-  staleness = "polynomial"     # weight (1 + staleness)^-0.5
 
   [evaluation]
   every_updates = 10           # on the 10,000 test images

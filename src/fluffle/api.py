@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,6 +26,8 @@ from fluffle.worker.tasks.registry import data_at, given_data
 
 if TYPE_CHECKING:
     from fluffle.monitor.tracking import Tracker
+
+_log = logging.getLogger(__name__)
 
 #: Allows one run at a time. Keras and users' tasks draw from random generators that the whole
 #: process shares, so a second run could change the results of the first one.
@@ -78,6 +81,7 @@ def run(
     KeyboardInterrupt) after Ctrl-C. The same call then resumes the run.
     """
     from fluffle.aggregator.run_context import RunContext
+    from fluffle.monitor.decline import decline_warning
     from fluffle.monitor.display import Display
 
     warn_of_missing()
@@ -114,6 +118,9 @@ def run(
         raise Stopped(made)
     if summary["status"] == "failed":
         raise UserError(f"The run failed: {summary['detail']}")
+    if warning := decline_warning(summary.get("decline"), made.folder):
+        with logs.as_python_warnings():
+            _log.warning("%s", warning)
     return made
 
 

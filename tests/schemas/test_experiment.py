@@ -32,7 +32,7 @@ def test_an_empty_file_is_mnist_with_ten_clients_and_a_quorum_of_three() -> None
     assert (experiment.task.name, experiment.task.clients) == ("mnist-mlp", 10)
     assert (experiment.experiment.seed, experiment.experiment.versions) == (42, 100)
     assert (experiment.concurrency, experiment.quorum) == (10, 3)
-    assert experiment.aggregation.strategy == "fedbuff"
+    assert experiment.aggregation.strategy == "paced"
     assert experiment.aggregation.deadline_s == 10
 
 
@@ -128,7 +128,7 @@ def test_what_cannot_go_together_is_said_with_the_keys_to_change(toml: str, why:
     ("toml", "concurrency", "quorum"),
     [
         ("[task]\nclients = 2", 2, 2),
-        ("[task]\nclients = 100\n[participation]\nconcurrency = 20", 20, 3),
+        ("[task]\nclients = 100\n[participation]\nconcurrency = 20", 20, 4),
         ("[participation]\nconcurrency = 99", 10, 3),
         ("[aggregation]\nstrategy = 'fedasync'", 10, 1),
         ("[participation]\nmode = 'cohort'", 10, 10),
@@ -262,4 +262,4 @@ def test_an_experiment_imports_only_its_own_strategy() -> None:
         "print(sum(name.startswith('fluffle.aggregator') for name in sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert 0 < int(done.stdout) < 10
+    assert 0 < int(done.stdout) < 12

@@ -63,12 +63,16 @@ def status(
 
 def of_folder(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger. Raises: UserError."""
+    from fluffle.aggregator.ledger.decline import decline_of
     from fluffle.aggregator.ledger.view import facts, opened
+    from fluffle.monitor.decline import decline_warning
     from fluffle.monitor.live.reading import glimpse_in
     from fluffle.monitor.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
 
     with opened(folder) as ledger:
-        now, best = facts(ledger), ledger.best()
+        now = facts(ledger)
+        best = ledger.best()
+        decline = decline_of(ledger)
     status = now.status
     live = glimpse_in(folder, now.run_id) if status == "running" else None
     free = shutil.disk_usage(folder).free
@@ -89,6 +93,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         "dropouts": now.dropouts,
         "metrics": now.of_model,
         "best_version": best[0] if best else None,
+        "warning": decline_warning(asdict(decline) if decline else None, folder),
         "folder_bytes": sum(_sizes_in(folder)),
         "free_bytes": free,
         "sites": [asdict(site) for site in now.sites],
@@ -149,6 +154,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         ("disk", f"{human_bytes(run['folder_bytes'])}, {human_bytes(run['free_bytes'])} free"),
         *[(name, f"{value:.4g}") for name, value in run["metrics"].items()],
         ("best", None if run["best_version"] is None else f"version {run['best_version']}"),
+        ("warning", run["warning"]),
     ]
     console.print(in_two_columns(lines))
     if run["sites"]:

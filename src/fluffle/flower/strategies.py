@@ -38,7 +38,17 @@ _OURS: Mapping[str, tuple[str, Mapping[str, tuple[str, ...]]]] = {
     "FedTrimmedAvg": ("trimmed-mean", {"trim": ("beta",)}),
 }
 #: Strategies for asynchronous training. All other strategies train cohorts.
-_ASYNCHRONOUS = {"fedbuff", "fedasync", "ringmaster", "rennala", "ca2fl", "ace", "fadas", "fedfix"}
+_ASYNCHRONOUS = {
+    "paced",
+    "fedbuff",
+    "fedasync",
+    "ringmaster",
+    "rennala",
+    "ca2fl",
+    "ace",
+    "fadas",
+    "fedfix",
+}
 
 
 def tables(started: Started, clients: int, asked: Mapping[str, Any]) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from fluffle.base import logs
 from fluffle.base.invocation import to_paste
 from fluffle.base.sizes import MB, human_bytes
 from fluffle.base.terminal import ALIKE
+from fluffle.monitor.decline import decline_warning
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
 from fluffle.schemas.messages import VALIDATION
 
@@ -182,6 +183,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         ("updates", f"{summary['updates_counted']} counted, {lost}"),
         *failed_client_rows(summary.get("failed_clients") or []),
         *(readable(summary["metrics"]) or [("evaluation", "–")]),
+        ("warning", decline_warning(summary.get("decline"), folder)),
         ("by client", _by_client(summary["by_client"]) if summary.get("by_client") else None),
         ("time", f"{_duration(summary['wall_s'])}, {summary['updates_per_s'] or '–'} updates/s"),
         ("virtual time", _duration(summary["virtual_s"]) if summary["virtual_s"] else None),

@@ -61,9 +61,11 @@ def with_engine(experiment: Experiment, engine: str) -> Experiment:
     if not ENGINES[engine].trains_together:
         document["training"]["lanes"] = None
     try:
-        return Experiment.stored(json.dumps(document))
+        checked = Experiment.stored(json.dumps(document))
     except ValidationError as error:
         raise UserError(error.errors()[0]["msg"].removeprefix("Value error, ")) from error
+    # The other tables stay, because a resumed run needs to know which keys the user has set.
+    return experiment.model_copy(update={"training": checked.training})
 
 
 def keeping_state(experiment: Experiment, folder: Path) -> Experiment:

@@ -42,6 +42,7 @@ def launch(
     run's metrics. shared: see ``run_here``.
     """
     from fluffle.aggregator.strategies.registry import make_strategy
+    from fluffle.aggregator.strategies.stability import warn_if_unstable
     from fluffle.results.run_folders import check_folder
     from fluffle.runner.choose_engine import keeping_state, resolved
     from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
@@ -73,6 +74,7 @@ def launch(
         experiment = keeping_state(experiment, folder)
     with as_python_warnings():
         check(experiment, code)
+    warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
     run = replace(run, experiment=experiment, code=code, data=given_data())
     if initial is not None:
         if not isinstance(initial, Mapping):

@@ -65,6 +65,14 @@ class Placement:
             slots = max(slots, experiment.training.lanes or 1)
         return replace(self, slots=slots)
 
+    def at_once(self, experiment: Experiment, clock: str) -> int:
+        """Returns how many clients can train at the same time. Other workers can join the run on a
+        shared broker, so there the slots are no limit.
+        """
+        if clock == "virtual" or self.url not in ("embedded", "local"):
+            return experiment.in_flight
+        return min(experiment.in_flight, self.slots * max(1, self.workers))
+
     def connect(self, experiment: Experiment, node: Path, stack: ExitStack) -> tuple[Broker, str]:
         """Returns the broker and its URL ("" if embedded). Raises: UserError.
 

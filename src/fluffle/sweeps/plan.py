@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
+import logging
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -16,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from fluffle.aggregator.ledger.disk import make_folder
-from fluffle.aggregator.ledger.same_run import difference_of
+from fluffle.aggregator.ledger.same_run import aggregation_as_begun, difference_of
 from fluffle.aggregator.strategies.custom import check_code
 from fluffle.base.durable import replace_file
 from fluffle.config.experiment_file import full_name
@@ -26,6 +27,8 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.data import VALIDATION
 from fluffle.sweeps.halving import Halving, Ladder, by_setting
 from fluffle.sweeps.standings import has_failed
+
+_log = logging.getLogger(__name__)
 
 #: The longest folder name, in characters, before a hash replaces the rest.
 _LONGEST = 120
@@ -182,7 +185,7 @@ def save_plan(plan: SweepPlan, folder: Path) -> SweepPlan:
         raise UserError(
             f"{folder} is not empty and does not contain a sweep. Choose a new or empty folder."
         )
-    plan = _with_known(plan, known, folder)
+    plan = _as_begun(_with_known(plan, known, folder), known, folder)
     make_folder(folder)
     runs = {cell.folder: cell for cell in plan.cells}
     for cell in known:
@@ -288,6 +291,38 @@ def _with_known(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPl
             folder, "the sweep in this folder uses one of these names for other settings"
         )
     return replace(plan, cells=tuple(cells))
+
+
+def _as_begun(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan:
+    """Returns the plan with the defaults of ``[aggregation]`` that its known runs began with. New
+    runs get them too, because a table must not average over two strategies.
+    """
+    make = plan.make
+    began = _with_earlier_defaults(plan, known, folder)
+    if make is None or began is None:
+        return plan
+
+    def as_begun(cell: Cell) -> Cell:
+        experiment = cell.resolved.experiment
+        table = aggregation_as_begun(experiment, began)
+        experiment = experiment.model_copy(update={"aggregation": table})
+        return replace(cell, resolved=replace(cell.resolved, experiment=experiment))
+
+    _log.info("this sweep still uses the defaults of [aggregation] with which it began")
+    cells = tuple(map(as_begun, plan.cells))
+    return replace(plan, cells=cells, make=lambda *arguments: as_begun(make(*arguments)))
+
+
+def _with_earlier_defaults(
+    plan: SweepPlan, known: Sequence[Cell], folder: Path
+) -> Experiment | None:
+    """Returns the experiment of a known run that began with other defaults; None if none did."""
+    planned = {cell.folder: cell for cell in plan.cells}
+    for cell in known:
+        given = (planned.get(cell.folder) or _made_again(cell, plan, folder)).resolved.experiment
+        if aggregation_as_begun(given, cell.resolved.experiment) != given.aggregation:
+            return cell.resolved.experiment
+    return None
 
 
 def _identity(settings: Settings, seed: int) -> str:

@@ -7,7 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +16,13 @@ from numpy.typing import NDArray
 
 from fluffle.aggregator.ledger import sums
 from fluffle.aggregator.ledger.damage import of_each
+from fluffle.aggregator.ledger.decline import decline_of
 from fluffle.aggregator.ledger.personal import personal
 from fluffle.aggregator.ledger.privacy import epsilons, privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import CLIENT, facts, opened, updates
 from fluffle.base.rows import columns
+from fluffle.monitor.decline import decline_warning
 from fluffle.results.export import CONFUSION
 from fluffle.results.report.names import names_of
 from fluffle.schemas import Experiment, UserError
@@ -151,6 +153,8 @@ class RunData:
     turns: TurnTimes | None
     #: The name that the user gave to the run's settings; empty if there is none.
     name: str = ""
+    #: A warning if the last version is much worse than the best one.
+    warning: str | None = None
 
     @property
     def clock(self) -> str:
@@ -175,6 +179,7 @@ def read_run(folder: Path, label: str) -> RunData:
         if now.version < 0:
             raise UserError(f"{folder} has nothing to report yet: the run has no version")
         spent = _epsilons(ledger)
+        decline = decline_of(ledger)
         return RunData(
             folder=folder,
             label=label,
@@ -195,6 +200,7 @@ def read_run(folder: Path, label: str) -> RunData:
             confusion=_confusion(folder / CONFUSION, now.version),
             personal=personal(ledger) or {},
             turns=_turns(folder / "events.jsonl", now.elapsed_s),
+            warning=decline_warning(asdict(decline) if decline else None, folder),
         )
 
 

@@ -152,6 +152,7 @@ def _render(
     return environment.get_template("page.html.j2").render(
         title=_title(runs),
         interactive=INTERACTIVE if interactive else "",
+        warnings=[(run.label, run.warning) for run in runs if run.warning],
         labels=labels,
         many=many,
         settings=tables.settings(runs),

@@ -1,0 +1,218 @@
+"""Paced, Fluffle's own strategy: FedBuff with steps that follow the staleness.
+
+A delta leads from the client's base version towards the client's optimum. While one client trains,
+the aggregator makes tau versions, whose deltas lead to about the same point. Whole steps would go
+tau times too far. So these tau steps together are only ``gain`` times as long as a mean delta::
+
+    x <- x + sum_i w_i Delta_i / max(sum_i w_i, W (T + 1/2 + 1/K) / gain)
+
+    w_i = n_i min(1, r_i, FAR / r_i),   r_i = (1 + tau_i) / (1 + T)
+
+T, W and K are running means of the staleness, of a buffer's sum of weights, and of its number of
+updates. A client with r < 1 answers more often than others, and w_i takes back this advantage. A
+step is never longer than the buffer's mean delta, which is FedAvg's step.
+
+A *lap* is the time of one training: T + 1/2 versions. If the model moves in the same direction in
+two laps, the gain rises. If the model turns, it swings or has arrived, and the gain falls.
+
+Values that are not trained (batch-norm statistics) are averaged with the weights w_i.
+benchmarks/defaults compares the strategy with synchronous rounds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass, replace
+from statistics import fmean
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from fluffle.aggregator.strategies.base import Parameters, State, Strategy, Summing, model_of
+from fluffle.aggregator.strategies.fedbuff import FedBuff
+from fluffle.aggregator.strategies.fold import Sum
+from fluffle.aggregator.strategies.operations import (
+    Plain,
+    add_all_to_buffer,
+    buffered,
+    is_non_trainable,
+    mean_step,
+    note_stalenesses,
+    stalenesses_of,
+    with_model,
+)
+from fluffle.aggregator.strategies.optimizers import Sgd
+from fluffle.aggregator.strategies.staleness import constant
+from fluffle.schemas import ClientUpdate, Experiment, Tensors
+
+#: A gain of 1 moves the model as fast as synchronous rounds do. Above pi / 2, a model whose clients
+#: reach their optimum in one training swings more and more.
+MIN_GAIN, MAX_GAIN = 0.5, 1.4
+#: The cosine between two laps at which the gain stays the same.
+STRAIGHT = 0.3
+#: Updates that are more than this many times as stale as usual count less.
+FAR = 4.0
+#: The direction of a lap is measured on at most this many values of each tensor. The state is
+#: stored with every version, and whole copies of the model would triple its size.
+WATCHED_VALUES = 256
+#: A prime. Its multiples reach all rows and columns of a tensor, whatever the tensor's shape is.
+_STRIDE = 2_147_483_647
+
+_PACE = "server/pace"
+#: The watched values at the ends of the last lap and of the lap before it.
+_LAST_MARK, _EARLIER_MARK = "server/lap/last", "server/lap/earlier"
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """What the strategy has measured so far."""
+
+    #: K, W and T.
+    updates: float
+    weight: float = 0.0
+    staleness: float = 0.0
+    #: The number of updates on which T is based.
+    timed_updates: float = 0.0
+    version: float = 0.0
+    #: The number of versions in the present lap.
+    lap_versions: float = 0.0
+    gain: float = MAX_GAIN
+
+
+@dataclass(frozen=True, slots=True)
+class Paced(Plain, Summing):
+    """Moves the model by a part of the mean delta. The staler updates are, the smaller the part."""
+
+    #: The largest number of clients that can train at the same time.
+    clients: int
+    quorum: int
+    #: Whether n_i is the update's number of examples. Otherwise, n_i is 1.
+    by_examples: bool = True
+
+    def init(self, weights: Tensors) -> State:
+        """Returns the state at version 0."""
+        state = with_model(weights)
+        start = _watched(state)
+        pace = np.array(astuple(Pace(updates=float(self.quorum))))
+        return {**state, _PACE: pace, _LAST_MARK: start, _EARLIER_MARK: start}
+
+    def accept_all(self, state: State, updates: Sequence[tuple[ClientUpdate, int]]) -> State:
+        """Add the updates to the buffer: sum += w Delta"""
+        pace = Pace(*state[_PACE].tolist())
+        rows = []
+        for update, staleness in updates:
+            n = update.examples if self.by_examples else 1
+            weight = n * self._share(pace, staleness)
+            rows.append((weight, weight, update.tensors))
+        note_stalenesses(state, [staleness for _, staleness in updates])
+        return add_all_to_buffer(state, rows)
+
+    def step(self, state: State) -> State:
+        """Make the next version: x <- x + sum / max(sum of weights, W (T + 1/2 + 1/K) / gain)"""
+        weight = buffered(state, "weight")
+        stalenesses = stalenesses_of(state)
+        pace = _with_buffer(Pace(*state[_PACE].tolist()), weight, len(stalenesses))
+        timed = [tau for tau in stalenesses if self._shows_duration(pace, tau)]
+        pace = self._with_stalenesses(pace, timed)
+        timed_share = len(timed) / len(stalenesses)
+        delay = timed_share * pace.staleness + (1 - timed_share) * self._full_staleness(pace)
+
+        marks: State = {}
+        if pace.lap_versions >= delay + 0.5:
+            marks = {_LAST_MARK: _watched(state), _EARLIER_MARK: state[_LAST_MARK]}
+            pace = replace(pace, gain=_next_gain(state, pace.gain), lap_versions=0.0)
+
+        divisor = max(weight, pace.weight * (delay + 0.5 + 1 / pace.updates) / pace.gain)
+        following = mean_step(state, Sgd(1.0), divisor or 1.0)
+        pace = replace(pace, version=pace.version + 1, lap_versions=pace.lap_versions + 1)
+        return {**following, **marks, _PACE: np.array(astuple(pace))}
+
+    def _full_staleness(self, pace: Pace) -> float:
+        """Returns the mean staleness if all clients train at the same time."""
+        return (self.clients - 1) / pace.updates
+
+    def _shows_duration(self, pace: Pace, staleness: int) -> bool:
+        """Returns whether this staleness tells how many versions a training takes. The first
+        updates from version 0 do not: they are fresh only because the run has just begun.
+        """
+        return staleness < pace.version or staleness >= self._full_staleness(pace)
+
+    def _far_staleness(self, pace: Pace) -> float:
+        """Returns the staleness above which an update is unusually old."""
+        return FAR * (1 + max(pace.staleness, self._full_staleness(pace))) - 1
+
+    def _share(self, pace: Pace, staleness: int) -> float:
+        """Returns the factor of an update's examples in its weight."""
+        if not self._shows_duration(pace, staleness):
+            return 1.0
+        rarity = (1 + staleness) / (1 + pace.staleness)
+        return min(1.0, rarity, (1 + self._far_staleness(pace)) / (1 + staleness))
+
+    def _with_stalenesses(self, pace: Pace, stalenesses: Sequence[int]) -> Pace:
+        """Returns the pace with these stalenesses in T."""
+        if not stalenesses:
+            return pace
+        # Without the limit, one site that returns after a week would slow down the run for long.
+        limit = self._far_staleness(pace)
+        mean = fmean(min(staleness, limit) for staleness in stalenesses)
+        timed_updates = pace.timed_updates + len(stalenesses)
+        rate = max(len(stalenesses) / timed_updates, 1 / (pace.staleness + 2))
+        staleness = pace.staleness + rate * (mean - pace.staleness)
+        return replace(pace, staleness=staleness, timed_updates=timed_updates)
+
+
+def _with_buffer(pace: Pace, weight: float, updates: int) -> Pace:
+    """Returns the pace with this buffer in W and K. Both means remember about one lap."""
+    rate = max(1 / (pace.version + 1), 1 / (pace.staleness + 2))
+    return replace(
+        pace,
+        weight=pace.weight + rate * (weight - pace.weight),
+        updates=pace.updates + rate * (updates - pace.updates),
+    )
+
+
+def _watched(state: State) -> Sum:
+    """Returns a sample of the trained values. Each tensor counts in proportion to its size."""
+    samples = [np.zeros(0)]
+    for key, tensor in sorted(model_of(state).items()):
+        if is_non_trainable(key) or not tensor.size:
+            continue
+        count = min(tensor.size, WATCHED_VALUES)
+        values = tensor.reshape(-1)[np.arange(count) * _STRIDE % tensor.size]
+        samples.append(values.astype(np.float64) * math.sqrt(tensor.size / count))
+    return np.concatenate(samples)
+
+
+def _next_gain(state: State, gain: float) -> float:
+    """Returns the gain after a lap, from the angle between this lap and the one before it."""
+    lap = _watched(state) - state[_LAST_MARK]
+    earlier_lap = np.subtract(state[_LAST_MARK], state[_EARLIER_MARK])
+    # Unlike np.dot, fsum gives the same bits on every machine, which a replay needs.
+    lengths = math.sqrt(math.fsum(lap * lap)) * math.sqrt(math.fsum(earlier_lap * earlier_lap))
+    if not 0 < lengths < math.inf:
+        return gain
+    cosine = math.fsum(lap * earlier_lap) / lengths
+    return min(MAX_GAIN, max(MIN_GAIN, gain * (1 + (cosine - STRAIGHT) / 2)))
+
+
+class PacedParameters(Parameters):
+    """Take a step along the mean update. The more clients train at the same time, the shorter the
+    step is, so that the model converges with any number of clients.
+    """
+
+    private: ClassVar[bool] = True
+    linear: ClassVar[bool] = True
+
+    strategy: Literal["paced"] = "paced"
+
+    def default_quorum(self, clients: int) -> int:
+        """Returns a fifth of the clients, so that 100 versions are as much work as 20 rounds."""
+        return max(super().default_quorum(clients), clients // 5)
+
+    def make(self, experiment: Experiment) -> Strategy:
+        """Make the strategy. Cohorts have no staleness, so their steps are whole mean deltas."""
+        if experiment.participation.mode == "cohort":
+            return FedBuff(Sgd(1.0), constant)
+        # The noise of [privacy] hides an update only if the update's weight is at most 1.
+        return Paced(experiment.in_flight, experiment.quorum, experiment.privacy is None)

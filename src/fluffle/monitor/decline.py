@@ -1,0 +1,25 @@
+"""Tells users that the last version is much worse than the best one, and where the best one is."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from fluffle.aggregator.ledger.decline import Decline
+from fluffle.base.invocation import to_paste
+
+
+def decline_warning(decline: Mapping[str, Any] | None, folder: Path) -> str | None:
+    """Returns the warning for the entry ``decline`` of a summary; None if there is no decline."""
+    if decline is None:
+        return None
+    return f"{Decline(**decline)} The best model: {best_model(folder)}"
+
+
+def best_model(folder: Path) -> str:
+    """Returns the path of the best model's file, or the command that writes this file."""
+    for path in (folder / "best.keras", folder / "best.npz"):
+        if path.exists():
+            return str(path)
+    return to_paste("export", folder, "--version", "best")

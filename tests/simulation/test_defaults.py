@@ -1,0 +1,202 @@
+"""Runs that set no strategy learn as well as rounds, and a run that goes wrong says so."""
+
+import json
+import logging
+import warnings
+
+import numpy as np
+import pytest
+
+import fluffle as fl
+from fluffle.aggregator.ledger.same_run import as_begun, difference_of
+from fluffle.aggregator.strategies.stability import instability
+from fluffle.commands.status import of_folder
+from fluffle.config.sources import resolve
+from fluffle.monitor.display import print_summary
+from fluffle.results.report.page import write_report
+from fluffle.schemas import Experiment
+from tests.docs import ROOT
+
+SLOW = {"delay": "log_normal", "delay_s": 2.0, "delay_shape": 1.0, "delay_of": "client"}
+ROUNDS = {"strategy": "fedavg", "mode": "cohort", "deadline_s": 1e6}
+
+
+class Heights(fl.ArrayTask):
+    """Each client goes almost all the way to the mean of its own numbers."""
+
+    def weights(self):
+        return {"mean": np.zeros(4)}
+
+    def client_indices(self, client):
+        return np.arange(20)
+
+    def train(self, weights, client, rng, state):
+        own = 0.5 + np.random.default_rng(int(client)).normal(0, 0.01, 4)
+        return {"mean": weights["mean"] + 0.9 * (own - weights["mean"])}, 20, {"loss": 0.0}, {}
+
+    def evaluate(self, weights):
+        """The accuracy is the share of the first model's squared error that is gone."""
+        loss = float(np.mean((weights["mean"] - 0.5) ** 2))
+        return {"loss": loss, "accuracy": max(0.0, 1 - loss / 0.25)}
+
+
+def simulate(folder, **settings):
+    return fl.run(task=Heights, clock="virtual", out=folder, progress=False, **settings)
+
+
+@pytest.mark.parametrize("devices", [None, SLOW], ids=["equal", "unequal"])
+@pytest.mark.parametrize("clients", [4, 20, 100])
+def test_the_default_learns_with_any_number_of_clients(tmp_path, clients, devices):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        run = simulate(tmp_path, clients=clients, devices=devices, versions=60, keep_updates=True)
+    assert run.accuracy > 0.99
+    assert run.summary["decline"] is None
+    assert run.verify(replay=True)
+
+
+def test_the_default_learns_with_secure_aggregation(tmp_path):
+    secure = {"secure_aggregation": {"max_value": 2.0}, "norm_factor": 0}
+    assert simulate(tmp_path, clients=20, versions=80, **secure).accuracy > 0.99
+
+
+def test_the_default_does_not_wait_for_slow_clients(tmp_path):
+    class Gradual(Heights):
+        def train(self, weights, client, rng, state):
+            return {"mean": weights["mean"] + 0.2 * (0.5 - weights["mean"])}, 20, {"loss": 0.0}, {}
+
+    settings = {"task": Gradual, "clients": 30, "devices": SLOW, "target_accuracy": 0.95}
+    settings |= {"clock": "virtual", "progress": False}
+    rounds = fl.run(out=tmp_path / "rounds", **settings, **ROUNDS)
+    default = fl.run(out=tmp_path / "default", **settings)
+    assert min(rounds.accuracy, default.accuracy) >= 0.95
+    assert rounds.summary["virtual_s"] > 4 * default.summary["virtual_s"]
+
+
+@pytest.mark.tensorflow
+@pytest.mark.slow
+@pytest.mark.parametrize("where", [{"clock": "virtual"}, {"slots": 20}], ids=str)
+def test_twenty_clients_learn_digits_as_well_as_rounds(tmp_path, where):
+    settings = {"task": "digits-lr", "clients": 20, "partition": "iid", "progress": False}
+    settings |= {"optimizer": "adam", "learning_rate": 0.03, "epochs": 5}
+    rounds = fl.run(out=tmp_path / "rounds", clock="virtual", versions=12, **settings, **ROUNDS)
+    default = fl.run(out=tmp_path / "default", versions=60, **settings, **where)
+    assert rounds.accuracy > 0.88
+    assert default.accuracy > rounds.accuracy - 0.025
+
+
+@pytest.mark.parametrize(
+    ("tables", "strategy", "quorum"),
+    [
+        ({}, "paced", 20),
+        ({"aggregation": {"quorum": 3}}, "paced", 3),
+        ({"aggregation": {"strategy": "fedbuff"}}, "fedbuff", 3),
+        ({"aggregation": {"staleness_a": 1.0}}, "fedbuff", 3),
+        ({"aggregation": {"server_learning_rate": 0.1}}, "fedbuff", 3),
+        ({"participation": {"mode": "cohort"}}, "fedbuff", 100),
+        ({"privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}, "fedbuff", 3),
+    ],
+)
+def test_keys_of_fedbuff_keep_their_meaning(tables, strategy, quorum):
+    experiment = Experiment.model_validate({"task": {"clients": 100}, **tables})
+    assert experiment.aggregation.strategy == strategy
+    assert experiment.quorum == quorum
+
+
+@pytest.mark.parametrize(
+    ("clients", "keys", "remedy"),
+    [
+        (10, {"strategy": "fedbuff"}, "aggregation.quorum = 4 or more"),
+        (10, {"strategy": "fedavg"}, "aggregation.quorum = 5 or more"),
+        (20, {"staleness_a": 1.0}, "aggregation.quorum = 4 or more"),
+        (10, {"server_learning_rate": 3.0}, "aggregation.server_learning_rate = 1 or less"),
+        (10, {"staleness_a": 1.0}, None),
+        (10, {"strategy": "fedbuff", "quorum": 4}, None),
+        (100, {"strategy": "fedbuff", "max_staleness": 1}, None),
+        (100, {"strategy": "fedavg", "averages": "weights"}, None),
+        (1_000_000, {"quorum": 3}, None),
+    ],
+)
+def test_unstable_settings_are_named_with_a_value(clients, keys, remedy):
+    experiment = Experiment.model_validate({"task": {"clients": clients}, "aggregation": keys})
+    warning = instability(experiment, clients)
+    assert warning is None if remedy is None else remedy in warning
+
+
+def test_few_slots_need_no_warning(tmp_path, caplog):
+    fl.run(task=Heights, strategy="fedbuff", slots=2, versions=5, out=tmp_path, progress=False)
+    assert "diverge" not in caplog.text
+
+
+def test_no_shipped_experiment_is_unstable():
+    files = [*ROOT.glob("experiments/*.toml"), *ROOT.glob("src/fluffle/start/*/experiment.toml")]
+    assert len(files) > 10
+    for file in [*files, ROOT / "deploy/kubernetes/base/experiment.toml"]:
+        experiment = resolve(file).experiment
+        assert instability(experiment, experiment.in_flight) is None, file
+
+
+def test_a_run_that_diverges_says_so_everywhere(tmp_path, caplog, capsys):
+    from rich.console import Console
+
+    folder = tmp_path / "run"
+    with pytest.warns(UserWarning, match="is much worse than version"):
+        run = simulate(folder, clients=20, strategy="fedbuff", versions=40, every_updates=3)
+    assert "can diverge. Set aggregation.quorum = 7 or more" in caplog.messages[0]
+    decline = run.summary["decline"]
+    assert decline["best"] > decline["last"] + 0.05
+
+    print_summary(Console(width=1000), run.summary, folder)
+    report = write_report([folder], tmp_path / "report").read_text()
+    for text in (capsys.readouterr().out, of_folder(folder)["warning"], report):
+        assert "is much worse than version" in text
+        assert "aggregation.quorum" in text
+        assert str(folder / "best.npz") in text
+    assert (folder / "best.npz").exists()
+
+
+def test_a_rising_loss_is_a_decline_but_noise_near_zero_is_not(tmp_path):
+    class Losses(Heights):
+        def evaluate(self, weights):
+            return {"loss": super().evaluate(weights)["loss"]}
+
+    settings = {"task": Losses, "clients": 20, "clock": "virtual", "progress": False}
+    assert fl.run(out=tmp_path / "good", **settings).summary["decline"] is None
+    with pytest.warns(UserWarning, match=r"\(loss .*\) is much worse"):
+        fl.run(out=tmp_path / "bad", strategy="fedbuff", versions=40, **settings)
+
+
+def test_a_run_of_fedbuff_continues_with_fedbuff(tmp_path, caplog):
+    simulate(tmp_path / "run", clients=20, strategy="fedbuff", staleness_a=0.5, versions=2)
+    whole = simulate(tmp_path / "whole", clients=20, strategy="fedbuff", versions=4)
+    with caplog.at_level(logging.INFO):
+        continued = simulate(tmp_path / "run", clients=20, versions=4)
+    assert "this run still uses aggregation.strategy = 'fedbuff'" in caplog.text
+    assert continued.summary["weights_sha256"] == whole.summary["weights_sha256"]
+    with pytest.raises(fl.UserError, match=r"aggregation\.strategy differs"):
+        simulate(tmp_path / "run", clients=20, versions=5, strategy="paced")
+
+
+@pytest.mark.parametrize(
+    ("name", "earlier", "settings"),
+    [
+        ("mnist", {"strategy": "fedbuff"}, {}),
+        ("mnist", {"strategy": "fedavg", "staleness": "polynomial"}, {"strategy": "fedavg"}),
+        ("seed", {"averages": None}, {}),
+        ("shakespeare", {"strategy": "fedbuff"}, {}),
+    ],
+)
+def test_runs_of_built_in_experiments_of_earlier_releases_continue(name, earlier, settings):
+    stored = Experiment.stored(resolve(name, earlier).experiment.model_dump_json())
+    given = resolve(name, settings).experiment
+    assert difference_of(stored, given) is not None
+    assert difference_of(stored, as_begun(given, stored)) is None
+
+
+def test_more_seeds_of_an_earlier_sweep_use_its_strategy(tmp_path):
+    settings = {"task": Heights, "clients": 6, "versions": 3, "out": tmp_path, "progress": False}
+    fl.sweep({"aggregation": {"strategy": "fedbuff"}}, {"quorum": [2]}, seeds=1, **settings)
+    fl.sweep({}, {"quorum": [2, 3]}, seeds=2, **settings)
+    runs = json.loads((tmp_path / "sweep.json").read_text())["runs"]
+    used = [fl.load(tmp_path / run["folder"]).experiment.aggregation.strategy for run in runs]
+    assert used == ["fedbuff"] * 4
