@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from itertools import takewhile
 from typing import Any
@@ -9,6 +10,8 @@ from typing import Any
 from fluffle.flower.apps import table_at
 from fluffle.flower.started import Started
 from fluffle.schemas import UserError
+
+_log = logging.getLogger(__name__)
 
 #: A key of [aggregation] -> the attributes of Flower's strategies that may have its value.
 _SERVER = {
@@ -49,6 +52,7 @@ _ASYNCHRONOUS = {
     "fadas",
     "fedfix",
 }
+_LOST = "If this code clips updates or adds noise, the run has no such protection."
 
 
 def tables(started: Started, clients: int, asked: Mapping[str, Any]) -> dict[str, Any]:
@@ -65,6 +69,8 @@ def tables(started: Started, clients: int, asked: Mapping[str, Any]) -> dict[str
         )
     name = table_at(asked, "aggregation").get("strategy")
     aggregation = {"strategy": name} if name else _same(started)
+    if name and (own := _own_method(started)):
+        _log.warning(f"{name} replaces the app's own code: {own}. {_LOST}")
     mode = table_at(asked, "participation").get("mode")
     if mode is None:
         mode = "concurrent" if name in _ASYNCHRONOUS else "cohort"
@@ -86,14 +92,8 @@ def _same(started: Started) -> dict[str, Any]:
     replace = (
         "Choose one of Fluffle's strategies, for example with --set aggregation.strategy=fedavg."
     )
-    for made, methods in started.replaced:
-        for kind in _own(made):
-            for method in methods:
-                if method in vars(kind):
-                    raise UserError(
-                        f"{kind.__name__} has its own {method}(), which Fluffle does not call. "
-                        + replace
-                    )
+    if own := _own_method(started):
+        raise UserError(f"{own}. {replace} {_LOST}")
     kinds = type(started.strategy).__mro__
     base = kinds[len(_own(started.strategy))]
     if base.__name__ not in _OURS:
@@ -107,6 +107,19 @@ def _same(started: Started) -> dict[str, Any]:
         if value or not key.startswith("byzantine"):  # 0: as many as the quorum allows
             found[key] = value
     return found
+
+
+def _own_method(started: Started) -> str | None:
+    """Returns a sentence about a method that the app defines and Fluffle does not call."""
+    for owner, methods in started.replaced:
+        places: list[tuple[str, Mapping[str, Any]]]
+        places = [(kind.__name__, vars(kind)) for kind in _own(owner)]
+        places.append((type(owner).__name__, getattr(owner, "__dict__", {})))
+        for name, defined in places:
+            for method in methods:
+                if method in defined:
+                    return f"{name} has its own {method}(), which Fluffle does not call"
+    return None
 
 
 def _own(made: Any) -> list[type]:
