@@ -110,6 +110,10 @@ class AggregationTable(Table):
         """How many updates the strategy needs to make a version."""
         return 1
 
+    def least_without_failed(self, quorum: int) -> int:
+        """As ``least_updates``, if all missing updates belong to clients that have failed."""
+        return self.least_updates(quorum)
+
     def needs(self, quorum: int) -> str:
         """Returns why the strategy needs N updates, as the text after "needs N updates"."""
         return "to make a version"

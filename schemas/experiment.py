@@ -202,8 +202,15 @@ class Experiment(Table):
         """The smallest number of updates with which the buffer can close at its deadline."""
         if self.samples_secretly:
             return 0  # a selected client without an update counts as an update of zeros
+        return max(self.min_updates_without_failed, self.aggregation.least_updates(self.quorum))
+
+    @property
+    def min_updates_without_failed(self) -> int:
+        """The smallest number of updates with which the buffer can close if all missing updates
+        belong to clients that have failed.
+        """
         secure = self.secure_aggregation
-        least = self.aggregation.least_updates(self.quorum)
+        least = self.aggregation.least_without_failed(self.quorum)
         return max(self.aggregation.min_updates, least, secure.min_clients if secure else 0)
 
     @property

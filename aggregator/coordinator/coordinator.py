@@ -417,10 +417,11 @@ class Coordinator:
         hopeless = self._failures.all_seem_to_fail(self.turns.open_numbers())
         if not (hopeless or self.turns.only_failed_are_missing()):
             return
-        enough = self.buffer.size >= self._min_updates
-        if enough and aggregation.trigger == "deadline":
+        by_deadline = aggregation.trigger == "deadline"
+        if by_deadline and self.buffer.size >= self._min_updates:
             return
-        if enough and aggregation.on_deadline != "abort":
+        enough = self.buffer.size >= self.experiment.min_updates_without_failed
+        if enough and not by_deadline and aggregation.on_deadline != "abort":
             self._failures.end_row()
             yield from self._close("failures", now)
         elif self._failures.tried_enough:

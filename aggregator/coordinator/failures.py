@@ -103,12 +103,11 @@ class Failures:
 def _needed(experiment: Experiment) -> str:
     """Returns how many updates a version needs, with the key that requires this number."""
     aggregation = experiment.aggregation
-    quorum = experiment.quorum
-    least = experiment.min_updates
+    least = experiment.min_updates_without_failed
     if aggregation.on_deadline == "abort":
         return "its whole quorum (aggregation.on_deadline = 'abort')"
     if least == aggregation.min_updates:
         return f"{least} updates (aggregation.min_updates)"
-    if least == aggregation.least_updates(quorum):
-        return f"{least} updates, for {aggregation.strategy} {aggregation.needs(quorum)}"
+    if least == aggregation.least_without_failed(experiment.quorum):
+        return f"{least} updates, for {aggregation.strategy} {aggregation.needs(least)}"
     return f"{least} updates (secure_aggregation.min_clients)"

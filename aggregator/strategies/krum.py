@@ -10,8 +10,9 @@ updates. Up to f updates may be bad, where 2 f + 2 < n::
 If two updates have the same s(i), the update of the earlier turn is chosen (the paper's "smallest
 identifier"). Distances are over ``trainable`` tensors. Other values (batch-norm statistics) are the
 mean of the chosen updates, and integers and booleans come from the update with the smallest s(i).
-Because of ``least_updates``, no buffer closes with fewer than 2 f + 3 updates. s(tau) scales the
-deltas of stale updates.
+Because of ``least_updates``, no buffer closes with fewer than 2 f + 3 updates. If f is not set and
+a buffer closes without clients that have failed, f is the largest number that its updates allow.
+s(tau) scales the deltas of stale updates.
 """
 
 from __future__ import annotations
@@ -45,6 +46,12 @@ class Krum(Optimized):
     byzantine: int
     selected: int | None = 1
     s: Staleness = constant
+    #: Whether f becomes smaller for a buffer with fewer than 2 f + 3 updates.
+    adapts: bool = False
+
+    def bad_among(self, updates: int) -> int:
+        """Returns f for a buffer with this number of updates."""
+        return min(self.byzantine, _most_bad(updates)) if self.adapts else self.byzantine
 
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Keep the update in the buffer, scaled by its staleness weight: s(tau) Delta."""
@@ -54,7 +61,7 @@ class Krum(Optimized):
         """Make the next version: x <- ServerOpt(x, mean of the chosen)"""
         numbers = in_turn(state)
         scores = self.scores(squared_distances(state, numbers))
-        most = len(numbers) - self.byzantine
+        most = len(numbers) - self.bad_among(len(numbers))
         m = min(self.selected or most, most)
         best = np.argsort(scores, kind="stable")[: max(1, m)]
         chosen = [numbers[i] for i in sorted(best)]
@@ -75,10 +82,15 @@ class Krum(Optimized):
         The lowest score is the best.
         """
         n = len(distances)
-        closest = max(1, n - self.byzantine - 2)
+        closest = max(1, n - self.bad_among(n) - 2)
         others = distances + np.diag(np.full(n, np.inf))
         sums: Sum = np.sort(others, axis=1)[:, : min(closest, n - 1)].sum(axis=1)
         return sums
+
+
+def _most_bad(updates: int) -> int:
+    """Returns the largest f with 2 f + 3 <= updates."""
+    return max(0, (updates - 3) // 2)
 
 
 def squared_distances(state: State, numbers: list[int]) -> Sum:
@@ -110,13 +122,23 @@ class _KrumParameters(RobustParameters):
     def bad(self, quorum: int) -> int:
         """Returns f, the number of bad updates that a buffer may contain."""
         f = self.byzantine_updates
-        return max(0, (quorum - 3) // 2) if f is None else f
+        return _most_bad(quorum) if f is None else f
 
     def least_for(self, f: int) -> int:
         """Returns 2 f + 3, the least number of updates with which a version withstands f bad
         updates.
         """
         return 2 * f + 3
+
+    def least_without_failed(self, quorum: int) -> int:
+        """The default of f leaves no update to spare. So this default may fall, but not to 0."""
+        if self.byzantine_updates is not None:
+            return self.least_updates(quorum)
+        return min(self.least_updates(quorum), self.least_for(1))
+
+    def _krum(self, experiment: Experiment, selected: int | None) -> Krum:
+        adapts = self.byzantine_updates is None
+        return Krum(self.optimizer, self.bad(experiment.quorum), selected, self.s, adapts)
 
 
 class KrumParameters(_KrumParameters):
@@ -126,7 +148,7 @@ class KrumParameters(_KrumParameters):
 
     def make(self, experiment: Experiment) -> Krum:
         """Make Krum with these parameters."""
-        return Krum(self.optimizer, self.bad(experiment.quorum), 1, self.s)
+        return self._krum(experiment, 1)
 
 
 class MultiKrumParameters(_KrumParameters):
@@ -138,4 +160,4 @@ class MultiKrumParameters(_KrumParameters):
 
     def make(self, experiment: Experiment) -> Krum:
         """Make multi-Krum with these parameters."""
-        return Krum(self.optimizer, self.bad(experiment.quorum), self.krum_selected, self.s)
+        return self._krum(experiment, self.krum_selected)

@@ -104,10 +104,13 @@ def versions_say_what_they_are_made_of(
                 f"{counted} updates in this version"
             )
         held = Held(quorum, counted, int(examples), set(map(str, range(clients))))
-        if closed_by != "initial" and counted < experiment.min_updates:
+        least = experiment.min_updates
+        if closed_by == "failures":
+            least = experiment.min_updates_without_failed
+        if closed_by != "initial" and counted < least:
             yield (
                 f"version {version} was closed by {closed_by} with only {counted} updates, but at "
-                f"least {experiment.min_updates} are required"
+                f"least {least} are required"
             )
         elif experiment.samples_secretly:
             continue  # the number of updates is random

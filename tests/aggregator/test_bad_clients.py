@@ -147,6 +147,14 @@ def test_a_run_with_too_few_able_clients_fails_and_names_the_key_and_the_client(
     assert decided.detail.endswith("has only 4. Client 2 failed: no such data")
 
 
+def test_krum_withstands_as_many_bad_updates_as_the_user_has_asked_for() -> None:
+    aggregation = {"strategy": "krum", "byzantine_updates": 4}
+    driver = Driver(task={"clients": 11}, participation=EVERYBODY, aggregation=aggregation)
+    decided = answer_until_decided(driver, {"2"})
+    assert isinstance(decided, Finish)
+    assert "needs 11 updates, for krum to withstand 4 bad ones" in decided.detail
+
+
 def test_a_deterministic_cohort_repeats_the_failed_turn_itself() -> None:
     aggregation = {"deterministic": True, "on_deadline": "extend", "min_updates": 6}
     driver = Driver(participation=EVERYBODY, aggregation=aggregation)

@@ -13,6 +13,7 @@ from rich.console import Console
 import fluffle as fl
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.verify import replay, verify
+from fluffle.commands.status import of_folder
 from fluffle.monitor.display import print_summary
 from tests.integration.processes import Start
 from tests.marks import deeper
@@ -93,6 +94,7 @@ def test_rounds_average_the_other_clients_and_the_summary_names_the_bad_one(
     screen = io.StringIO()
     print_summary(Console(file=screen, width=200), finished.summary, finished.folder)
     assert f"client {bad} (4 ×): " in screen.getvalue()
+    assert of_folder(finished.folder)["failed_clients"] == [failed]
 
 
 def test_rounds_over_rabbitmq_go_on_too(tmp_path: Path, rabbitmq: Any) -> None:
@@ -128,6 +130,21 @@ def test_a_resumed_run_gives_the_bytes_of_an_uninterrupted_one(tmp_path: Path) -
     resumed = run(tmp_path, "raises", **keys)
     assert mean_of(resumed) == mean_of(whole)
     with opened(resumed.folder) as ledger:
+        assert replay(ledger).problem is None
+
+
+@pytest.mark.parametrize("strategy", ["krum", "multi-krum", "median", "trimmed-mean"])
+def test_a_robust_strategy_goes_on_and_still_withstands_attackers(
+    tmp_path: Path, strategy: str
+) -> None:
+    # Krum's default for 11 clients is to withstand 4 bad updates, for which it needs all 11.
+    tables = {"devices": {"byzantine": 0.1, "byzantine_scale": 100.0}}
+    tables["admission"] = {"norm_factor": 0}
+    keys = {**ROUNDS, "strategy": strategy, "keep_updates": True, "clients": 11, "versions": 8}
+    finished = run(tmp_path, "raises", tables=tables, **keys)
+    assert 0.05 < mean_of(finished) < 0.3
+    assert finished.summary["updates_counted"] == 80
+    with opened(finished.folder) as ledger:
         assert replay(ledger).problem is None
 
 

@@ -64,12 +64,14 @@ def status(
 def of_folder(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger. Raises: UserError."""
     from fluffle.aggregator.ledger.decline import decline_of
+    from fluffle.aggregator.ledger.failed_clients import failed_clients
     from fluffle.aggregator.ledger.view import facts, opened
     from fluffle.monitor.decline import decline_warning
     from fluffle.monitor.live.reading import glimpse_in
     from fluffle.monitor.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
 
     with opened(folder) as ledger:
+        failed = failed_clients(ledger)
         now = facts(ledger)
         best = ledger.best()
         decline = decline_of(ledger)
@@ -90,6 +92,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         "updates_counted": now.counted,
         "updates_rejected": now.rejected,
         "failures": now.failures,
+        "failed_clients": [asdict(client) for client in failed],
         "dropouts": now.dropouts,
         "metrics": now.of_model,
         "best_version": best[0] if best else None,
@@ -141,7 +144,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fluffle.monitor.display import in_two_columns, with_detail
+    from fluffle.monitor.display import failed_client_rows, in_two_columns, with_detail
     from fluffle.monitor.standstill import why_rejected
 
     rejected = sum(run["updates_rejected"].values())
@@ -151,6 +154,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         ("version", f"{run['versions']} of {run['of_versions']}, made {_ago(run['made_at'])}"),
         ("updates", f"{run['updates_counted']} counted, {rejected} rejected"),
         ("lost", f"{run['failures']} failures, {run['dropouts']} dropouts"),
+        *failed_client_rows(run["failed_clients"]),
         ("disk", f"{human_bytes(run['folder_bytes'])}, {human_bytes(run['free_bytes'])} free"),
         *[(name, f"{value:.4g}") for name, value in run["metrics"].items()],
         ("best", None if run["best_version"] is None else f"version {run['best_version']}"),
