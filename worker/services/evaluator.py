@@ -87,12 +87,14 @@ class EvaluatorService(Service):
         evaluator_id: str,
         *,
         stay: bool = False,
+        beside_aggregator: bool = False,
         run_id: str = "",
         states: ClientStates | None = None,
         on_evaluation: Callable[[Evaluation], None] = lambda evaluation: None,
         make_trainer: Callable[[Plan], LocalTrainer] = make_trainer,
     ) -> None:
         """stay: wait for the next run when a run ends.
+        beside_aggregator: whether both write into one log, which already shows the run's progress.
         run_id: the only run to evaluate. Empty: any run.
         states: the states that clients keep, for an ``ArrayTask`` that uses them in ``evaluate``.
         on_evaluation: called with every evaluation that was sent.
@@ -100,6 +102,7 @@ class EvaluatorService(Service):
         self._port = port
         self._id = evaluator_id
         self._stay = stay
+        self._log_presence = _log.debug if beside_aggregator else _log.info
         self._run_id = run_id
         self._states = states or ClientStates()
         self._on_evaluation = on_evaluation
@@ -118,12 +121,12 @@ class EvaluatorService(Service):
             if model.final and not cadence.waited_for(model):
                 continue
             if not cadence.knows(model):
-                _log.info("%s joined run %s", self._id, model.run.run_id)
+                self._log_presence("%s joined run %s", self._id, model.run.run_id)
             if cadence.due(model) and (evaluation := self._evaluate(model)) is not None:
                 cadence.measured(evaluation)
             if model.final:
                 outlook = "; waiting for the next" if self._stay else ""
-                _log.info(f"run {model.run.run_id} is over{outlook}")
+                self._log_presence(f"run {model.run.run_id} is over{outlook}")
                 if not self._stay:
                     return
 

@@ -77,15 +77,19 @@ class WorkerService(Service):
         slots: int,
         *,
         stay: bool = False,
+        beside_aggregator: bool = False,
         on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
     ) -> None:
         """shared: the objects that all slots share.
         stay: wait for the next run when a run ends.
+        beside_aggregator: whether both write into one log. Then only the aggregator says that this
+            worker has joined or left.
         on_model: a function (model, size in bytes) that is called for every model that arrives.
         """
         self.worker_id = shared.worker_id
         self._slots = slots
         self._stay = stay
+        self._log_presence = _log.debug if beside_aggregator else _log.info
         self._on_model = on_model
         self._shutdown = shared.shutdown
         self._shared = replace(shared, take_received=self._take_received)
@@ -119,13 +123,15 @@ class WorkerService(Service):
             elif model.final and joined is not None:
                 self._emit(model.run, kind="left")
                 joined = None
-                _log.info(f"run {model.run.run_id} is over{'; waiting for the next' * self._stay}")
+                outlook = "; waiting for the next" if self._stay else ""
+                self._log_presence(f"run {model.run.run_id} is over{outlook}")
                 if not self._stay:
                     return
 
     def _join(self, model: GlobalModel, before: RunStamp | None) -> None:
         self._emit(model.run, kind="joined", slots=self._slots)
-        _log.info("%s joined run %s with %d slots", self.worker_id, model.run.run_id, self._slots)
+        run_id = model.run.run_id
+        self._log_presence(f"{self.worker_id} joined run {run_id} with {self._slots} slots")
         known = before is not None and before.run_id == model.run.run_id
         if not known and not self._shared.simulate_devices and describes_devices(model.plan):
             _log.info(

@@ -46,10 +46,13 @@ class Threads:
             states=self._states,
             simulate_devices=True,
         )
-        self._add(WorkerService(shared, self._slots))
+        self._add(WorkerService(shared, self._slots, beside_aggregator=True))
         if self._evaluates:
             port = self._broker.worker("evaluator", 0)
-            self._add(EvaluatorService(port, "evaluator", run_id=run_id, states=self._states))
+            evaluator = EvaluatorService(
+                port, "evaluator", run_id=run_id, states=self._states, beside_aggregator=True
+            )
+            self._add(evaluator)
 
     def check(self) -> None:
         """Raises: UserError, or the error that ended a thread."""
