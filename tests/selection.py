@@ -21,10 +21,8 @@ Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 def needs_extras(file: Path) -> bool:
-    """Whether a file of tests looks for one of ``EXTRAS``."""
-    text = file.read_text()
-    looks = re.search(r"\b(importorskip|find_spec)\(", text)
-    return bool(looks and re.search(rf'"({EXTRAS})[".]', text))
+    """Whether a file of tests looks for one of ``EXTRAS``, as in ``importorskip("torch")``."""
+    return bool(re.search(rf'(importorskip|find_spec)\(\s*"({EXTRAS})[".]', file.read_text()))
 
 
 def has_longer_form(item: pytest.Item) -> bool:

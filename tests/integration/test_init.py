@@ -55,11 +55,14 @@ def test_what_it_writes_runs_without_a_change(
     verified(start, Path("out"))
 
 
-@pytest.mark.parametrize(("kind", "package"), [("pytorch", "torch"), ("sklearn", "sklearn")])
+@pytest.mark.parametrize("kind", ["pytorch", "sklearn"])
 def test_a_task_of_another_framework_runs_without_a_change(
-    start: Start, tmp_path: Path, kind: str, package: str
+    start: Start, tmp_path: Path, kind: str
 ) -> None:
-    pytest.importorskip(package)
+    if kind == "pytorch":
+        pytest.importorskip("torch")
+    else:
+        pytest.importorskip("sklearn")
     # Given a person who brings this framework
     assert start("init", tmp_path / "first", "--kind", kind).wait() == 0
     # When they run what they got
