@@ -1,0 +1,149 @@
+"""Each extra does its job if it is the only one in an empty environment.
+
+The development environment has all extras, so it hides a dependency that one of them has forgotten.
+``UV_PYTHON=python3.13`` chooses another Python.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.docs import ROOT, example
+from tests.flower.apps import write
+from tests.packaging.conftest import run
+
+pytestmark = [pytest.mark.network, pytest.mark.thorough, pytest.mark.timeout(1200)]
+
+#: The start of each script below. ``train`` uses a task that needs only NumPy.
+START = """
+import subprocess, sys
+from pathlib import Path
+import fluffle as fl
+
+def fluffle(*words):
+    subprocess.run([sys.executable, "-m", "fluffle", *words], check=True)
+
+def train(*options, task="own.py:Softmax", tables=""):
+    keys = f'[experiment]\\nversions = 3\\n[task]\\nname = "{task}"\\nclients = 4\\n'
+    Path("own.toml").write_text(keys + tables)
+    fluffle("run", "own.toml", "--clock", "virtual", "--out", "out", *options)
+    assert fl.load("out").summary["versions"] == 3
+    return fl.load("out")
+"""
+KERAS = "assert train(task='synthetic-lr').accuracy > 0"
+USES = {
+    "": "assert train().accuracy > 0; fluffle('verify', 'out'); fluffle('status', 'out')",
+    "cpu": KERAS,
+    "gpu": KERAS,
+    "jax": "assert train(task='synthetic-lr', tables='[training]\\nengine = \"jax\"').accuracy > 0",
+    "report": "train(); fluffle('report', 'out'); assert list(Path('out').rglob('*.html'))",
+    "pandas": "assert len(train().updates) >= 3",
+    "data": """
+from PIL import Image
+import pyarrow, pyarrow.parquet, python_calamine
+columns = {"a": [0.5, 1.5, 2.5, 3.5], "y": ["no", "yes", "no", "yes"]}
+pyarrow.parquet.write_table(pyarrow.table(columns), "table.parquet")
+assert len(fl.read_parquet("table.parquet", target="y").x) == 4
+Path("table.csv").write_text("a,y\\n0.5,no\\n1.5,yes\\n2.5,no\\n3.5,yes\\n")
+assert len(fl.read_csv("table.csv", target="y").x) == 4
+for colour in ("red", "blue"):
+    Path("images", colour).mkdir(parents=True)
+    Image.new("RGB", (4, 4), colour).save(f"images/{colour}/1.png")
+assert len(fl.read_images("images", size=(4, 4)).x) == 2
+""",
+    "watch": """
+import socket, time, urllib.request
+train()
+with socket.create_server(("127.0.0.1", 0)) as free:
+    port = free.getsockname()[1]
+server = subprocess.Popen([sys.executable, "-m", "fluffle", "watch", "out", "--port", str(port)])
+try:
+    while socket.socket().connect_ex(("127.0.0.1", port)):
+        assert server.poll() is None
+        time.sleep(0.2)
+    assert urllib.request.urlopen(f"http://127.0.0.1:{port}/events").readline().startswith(b"data:")
+finally:
+    server.kill()
+""",
+    "privacy": """
+tables = '''[aggregation]\\nweighting = "uniform"\\nquorum = 2
+[privacy]\\nclip_norm = 0.5\\nnoise_multiplier = 0.5'''
+assert train(tables=tables).summary["privacy"]["epsilon"] > 0
+""",
+    "secure": """
+train(tables='''[aggregation]\\nweighting = "uniform"\\nquorum = 3
+[secure_aggregation]\\nmax_value = 10.0\\n[admission]\\nnorm_factor = 0''')
+""",
+    "tensorboard": "train('--tensorboard', 'to'); assert list(Path('to').rglob('*tfevents*'))",
+    "mlflow": """
+import os
+os.environ.update(MLFLOW_ALLOW_FILE_STORE="true", MLFLOW_DISABLE_TELEMETRY="true")
+train("--mlflow", Path("to").absolute().as_uri())
+assert list(Path("to").rglob("metrics/*"))
+""",
+    "wandb": """
+import os
+os.environ.update(WANDB_MODE="offline", WANDB_ERROR_REPORTING="false")
+train("--wandb", "to")
+assert list(Path("to").rglob("*.wandb"))
+""",
+    "flower": """
+fluffle("flower", "app", "--clock", "virtual", "--out", "out")
+assert fl.load("out").summary["status"] == "finished"
+""",
+    "traces": """
+import http.server, os, threading
+received = []
+class Collector(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        received.append(self.rfile.read(int(self.headers["Content-Length"])))
+        self.send_response(200)
+        self.end_headers()
+server = http.server.HTTPServer(("127.0.0.1", 0), Collector)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://127.0.0.1:{server.server_port}"
+train("--clock", "real")
+assert received
+""",
+}
+#: make lint, make docs and make fuzz use these.
+FOR_DEVELOPERS = {"dev", "docs", "fuzz"}
+
+
+@pytest.fixture
+def use_alone(wheel: Path, tmp_path: Path) -> Callable[..., None]:
+    """A function that installs an extra with these options of uv, and runs the extra's script."""
+
+    def use(extra: str, *options: str) -> None:
+        uv = (sys.executable, "-m", "uv", "--quiet")
+        python = tmp_path / "environment" / "bin" / "python"
+        base = os.environ.get("UV_PYTHON", sys.executable)
+        run(*uv, "venv", "--python", base, "environment", cwd=tmp_path)
+        run(*uv, "pip", "install", "--python", python, f"{wheel}[{extra}]", *options, cwd=tmp_path)
+        (tmp_path / "own.py").write_text(example("docs/frameworks.md", "class Softmax(ArrayTask)"))
+        write(tmp_path / "app")
+        run(python, "-c", START + USES[extra], cwd=tmp_path)
+
+    return use
+
+
+@pytest.mark.parametrize("extra", sorted(USES.keys() - {"gpu"}))  # CUDA has 3 GB
+def test_with_the_locked_versions(use_alone: Callable[..., None], extra: str) -> None:
+    use_alone(extra, "--constraint", ROOT / "requirements" / "extras.txt")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("extra", USES)
+def test_with_the_newest_versions(use_alone: Callable[..., None], extra: str) -> None:
+    use_alone(extra)
+
+
+def test_every_extra_has_a_script() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert {"", *project["optional-dependencies"]} == {*USES, *FOR_DEVELOPERS}
