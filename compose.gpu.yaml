@@ -2,7 +2,8 @@
 #
 #   docker compose -f compose.yaml -f compose.gpu.yaml up --scale worker=4
 #
-# They share the GPUs. Each process takes GPU memory only as it needs it.
+# The workers spread over the GPUs, and each process takes GPU memory only as it needs it. A process that
+# cannot use a GPU ends with an error. For a run with training.engine = "jax", set FLUFFLE_ENGINE=jax.
 
 x-image: &image
   image: fluffle:gpu
@@ -14,7 +15,8 @@ x-gpu: &gpu
   <<: *image
   mem_limit: ${WORKER_MEMORY:-4g} # CUDA's libraries need it
   environment:
-    TF_FORCE_GPU_ALLOW_GROWTH: "true"
+    FLUFFLE_REQUIRE_GPU: "1"
+    FLUFFLE_ENGINE: ${FLUFFLE_ENGINE:-tensorflow}
   deploy:
     resources:
       reservations:

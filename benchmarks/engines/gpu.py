@@ -1,19 +1,17 @@
-"""Measures the JAX engine on this machine's GPU. gpu.sh calls this file, and README.md explains it.
+"""Measures each engine beside Keras's ``fit`` on a GPU, and checks that the models learn.
+gpu.sh calls this file, and README.md explains it.
 
-    python benchmarks/engines/gpu.py [--small 1 64 256 1000] [--residual 1 2 4 8] [--seconds 10]
-
-The data are random, because the speed does not depend on the values. Rates are medians over several
-measurements in one process, after the compilation.
+    python benchmarks/engines/gpu.py [--engines tensorflow jax] [--models small resnet]
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import statistics
-import tempfile
+import subprocess
+import sys
 import time
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -21,52 +19,52 @@ import numpy as np
 from fluffle import Examples, Task
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan
+from fluffle.worker.engines.hardware import device_in_use
+from fluffle.worker.engines.registry import ENGINES, make_trainer
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.training.interface import Job
 
-#: As in experiments/small-clients.toml: clients with sixty images, in batches of ten.
-SMALL = {"epochs": 1, "batch_size": 10, "optimizer": "sgd", "learning_rate": 0.1}
-RESIDUAL = {"epochs": 1, "batch_size": 50, "optimizer": "sgd", "learning_rate": 0.1}
-#: The number of floating-point operations in the forward pass of one example. A training step needs
-#: three times as many operations as the forward pass.
-SMALL_FLOP, RESIDUAL_FLOP = 2 * (784 * 128 + 128 * 10), 1.11e9
+CLIENTS = 100
+#: A model has learned if it reaches this accuracy. Guessing reaches 10 %.
+LEARNED = 0.5
 
 
-class Made(Task):
-    """A task with random images of one shape, and labels of ten classes."""
+class Small(Task):
+    """A small network. Each of ten classes has its own coarse pattern, under much noise."""
 
-    count, shape = 60_000, (784,)
+    images, batch_size, shape = 600, 32, (28, 28, 1)
 
     def model(self) -> Any:
         from keras import Sequential, layers
 
-        return Sequential(
-            [
-                layers.Input(self.shape),
-                layers.Dense(128, "relu"),
-                layers.Dense(10, "softmax"),
-            ]
-        )
+        dense = [layers.Dense(128, "relu"), layers.Dense(10, "softmax")]
+        return Sequential([layers.Input(self.shape), layers.Flatten(), *dense])
 
     def dataset(self) -> Examples:
-        rng = np.random.default_rng(0)
-        x = rng.integers(256, size=(self.count, *self.shape), dtype=np.uint8)
-        return Examples(x, rng.integers(10, size=self.count))
+        return self._examples(CLIENTS * self.images, seed=1)
+
+    def test(self) -> Examples:
+        return self._examples(250, seed=2)
 
     def preprocess(self, x: Any) -> Any:
         from keras import ops
 
-        return ops.cast(x, "float32") / 255.0
+        return ops.cast(x, "float32") / 127.5 - 1
 
-    def test(self) -> Examples:
-        x, y = self.dataset()
-        return Examples(x[:1000], y[:1000])
+    def _examples(self, count: int, seed: int) -> Examples:
+        side, _, colours = self.shape
+        coarse = np.random.default_rng(0).integers(128, size=(10, 2, 2, colours), dtype=np.uint8)
+        patterns = coarse.repeat(side // 2, axis=1).repeat(side // 2, axis=2)
+        rng = np.random.default_rng(seed)
+        y = rng.integers(10, size=count)
+        noise = rng.integers(128, size=(count, *self.shape), dtype=np.uint8)
+        return Examples(patterns[y] + noise, y)
 
 
-class Residual(Made):
+class Residual(Small):
     """ResNet-18 for 32 x 32 pixels (arXiv 1512.03385), with group normalisation."""
 
-    count, shape = 50_000, (32, 32, 3)
+    images, batch_size, shape = 500, 50, (32, 32, 3)
 
     def model(self) -> Any:
         import keras
@@ -87,107 +85,106 @@ class Residual(Made):
         return keras.Model(inputs, layers.Dense(10, "softmax")(x))
 
 
-def experiment(task: type[Task], clients: int, training: dict[str, Any], lanes: int) -> Experiment:
-    return Experiment.model_validate(
-        {
-            "experiment": {"versions": 60},
-            "task": {"name": give(task), "clients": clients},
-            "training": {**training, "engine": "jax", "lanes": lanes},
-            "participation": {"concurrency": max(50, 2 * lanes)},
-            "aggregation": {"strategy": "fedbuff", "quorum": max(10, lanes)},
-            "evaluation": {"every_updates": 0},
-            "devices": {"delay": "exponential", "delay_s": 2.0},
-        }
-    )
+MODELS = {"small": Small, "resnet": Residual}
 
 
-def bare(plan: Plan, clients: int, seconds: float, profile: Path | None = None) -> float:
-    """Returns the updates per second of a loop that only trains, and copies each result from the
-    GPU.
-    """
-    import jax
+def plan_of(task: type[Small], engine: str) -> Plan:
+    training = {"epochs": 1, "batch_size": task.batch_size, "optimizer": "adam"}
+    tables = {
+        "task": {"name": give(task), "clients": CLIENTS, "validation": 0.0},
+        "training": {**training, "learning_rate": 0.001, "engine": engine},
+    }
+    return Plan.of(Experiment.model_validate(tables), "delta")
 
-    from fluffle.worker.engines.jax.trainer import JaxTrainer
 
-    trainer = JaxTrainer(plan)
-    base, lanes, turn = trainer.initial(), trainer.lanes, 0
-
-    def step() -> None:
-        nonlocal turn
-        jobs = [Job(str((turn + i) % clients), turn + i) for i in range(lanes)]
-        trainer.train_many(base, jobs)
-        turn += lanes
-
-    step()
-    tracing = jax.profiler.trace(str(profile)) if profile else contextlib.nullcontext()
-    with tracing:
-        step()
+def per_second(update: Callable[[str, int], object], updates: int) -> float:
+    """Returns the calls of ``update(client, turn)`` per second. The first call only compiles."""
     took = []
-    until = time.perf_counter() + seconds
-    while time.perf_counter() < until or len(took) < 3:
+    for turn in range(1 + updates):
         started = time.perf_counter()
-        step()
+        update(str(turn % CLIENTS), turn)
         took.append(time.perf_counter() - started)
-    return lanes / statistics.median(took)
+    return 1 / statistics.median(took[1:])
 
 
-def simulated(told: Experiment) -> float | str:
-    """Returns the updates per second of a run under the virtual clock. The first fifth of the run
-    does not count, because functions are compiled in it.
-    """
-    try:
-        from fluffle.aggregator.ledger.writer import Ledger
-        from fluffle.aggregator.run_context import RunContext
-        from fluffle.monitor.display import Display
-        from fluffle.runner.placement import Placement
-        from fluffle.runner.services import run_here
-    except ImportError as error:
-        return f"left out: {error}"
-    with tempfile.TemporaryDirectory() as folder, Display("gpu", quiet=True) as display:
-        run = RunContext(told, Path(folder) / "out", clock="virtual")
-        run_here(run, display, Placement(slots=2))
-        ledger = Ledger(Path(folder) / "out")
-        made = ledger.query("SELECT made_at, updates FROM versions ORDER BY version")
-        ledger.close()
-    steady = made[len(made) // 5 :]
-    passed = steady[-1][0] - steady[0][0]
-    return float(sum(count for _, count in steady[1:]) / passed)
+def with_fluffle(trainer: Any, lanes: int, updates: int) -> tuple[float, float]:
+    """Returns the updates per second, and the accuracy. Each client continues from the last one."""
+    weights = trainer.initial()
+
+    def update(client: str, turn: int) -> None:
+        nonlocal weights
+        if lanes == 1:
+            weights = trainer.train(weights, Job(client, turn)).tensors
+            return
+        jobs = [Job(str((turn + lane) % CLIENTS), turn) for lane in range(lanes)]
+        weights = trainer.train_many(weights, jobs)[0].tensors
+
+    rate = lanes * per_second(update, updates)
+    metrics, _ = trainer.evaluate(weights)
+    return rate, metrics["accuracy"]
 
 
-def main() -> None:
+def with_fit(task: Any, updates: int) -> tuple[float, float]:
+    """The same with ``fit``. As in a federation, the weights go to the device and back."""
+    import keras
+
+    inputs = keras.Input(task.shape, dtype="uint8")
+    model = keras.Model(inputs, task.model()(task.preprocess(inputs)))
+    model.compile("adam", "sparse_categorical_crossentropy", metrics=["accuracy"])
+    x, y = task.dataset()
+    weights = model.get_weights()
+
+    def update(client: str, turn: int) -> None:
+        nonlocal weights
+        own = task.client_indices(client)
+        model.set_weights(weights)
+        model.fit(x[own], y[own], batch_size=task.batch_size, verbose=0)
+        weights = model.get_weights()
+
+    rate = per_second(update, updates)
+    _, accuracy = model.evaluate(*task.test(), batch_size=250, verbose=0)
+    return rate, accuracy
+
+
+def measure(engine: str, options: argparse.Namespace) -> bool:
+    """Print this engine's rows. Returns whether all models have learned."""
+    configure(1, engine)
+    accuracies = []
+
+    def row(model: str, how: str, rate: float, accuracy: float) -> None:
+        accuracies.append(accuracy)
+        verdict = "" if accuracy >= LEARNED else ": **has not learned**"
+        cells = (model, engine, device_in_use(), how, f"{rate:.2f}", f"{accuracy:.0%}{verdict}")
+        print(f"| {' | '.join(map(str, cells))} |", flush=True)
+
+    for name in options.models:
+        task = MODELS[name]
+        task.images = options.images or task.images
+        trainer: Any = make_trainer(plan_of(task, engine))
+        row(name, "Fluffle", *with_fluffle(trainer, 1, options.updates))
+        if (lanes := getattr(trainer, "lanes", 1)) > 1:
+            row(name, f"Fluffle, {lanes} lanes", *with_fluffle(trainer, lanes, options.updates))
+        row(name, "`fit`", *with_fit(trainer.task, options.updates))
+    return min(accuracies) >= LEARNED
+
+
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--small", type=int, nargs="*", default=[1, 64, 256, 1000])
-    parser.add_argument("--residual", type=int, nargs="*", default=[1, 2, 4, 8])
-    parser.add_argument("--seconds", type=float, default=10.0)
-    parser.add_argument("--peak", type=float, default=67e12, help="FLOP/s of the card in float32")
-    parser.add_argument("--profile", type=Path)
-    parser.add_argument(
-        "--images", type=int, default=500, help="images of each client that trains the ResNet"
-    )
-    told = parser.parse_args()
-    configure(2, "jax")
-    import jax
-
-    print(f"{jax.devices()[0].device_kind}, JAX {jax.__version__}\n")
-    print("| clients | lanes | how | updates/s | of the card's float32 peak |")
-    print("| --- | --- | --- | --- | --- |")
-    for lanes in told.small:
-        one = experiment(Made, 1000, SMALL, lanes)
-        rate = bare(Plan.of(one, "delta"), 1000, told.seconds)
-        share = rate * 60 * 3 * SMALL_FLOP / told.peak
-        print(f"| small | {lanes} | bare | {rate:.0f} | {share:.2%} |", flush=True)
-    if told.small:
-        rate_or_why = simulated(experiment(Made, 1000, SMALL, told.small[-1]))
-        shown = rate_or_why if isinstance(rate_or_why, str) else f"{rate_or_why:.0f}"
-        print(f"| small | {told.small[-1]} | virtual clock | {shown} | |", flush=True)
-    clients = Residual.count // told.images
-    for lanes in told.residual:
-        one = experiment(Residual, clients, RESIDUAL, lanes)
-        profile = told.profile if lanes == told.residual[-1] else None
-        rate = bare(Plan.of(one, "delta"), clients, told.seconds, profile)
-        share = rate * told.images * 3 * RESIDUAL_FLOP / told.peak
-        print(f"| ResNet-18 | {lanes} | bare | {rate:.3f} | {share:.2%} |", flush=True)
+    parser.add_argument("--engines", nargs="+", choices=ENGINES, default=[*ENGINES])
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=[*MODELS])
+    parser.add_argument("--updates", type=int, default=30, help="measured updates of each row")
+    parser.add_argument("--images", type=int, help="images of each client")
+    parser.add_argument("--only", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.only:
+        return int(not measure(options.only, options))
+    print("| model | engine | device | trained by | updates/s | accuracy |")
+    print("| --- | --- | --- | --- | --- | --- |", flush=True)
+    # Keras can use only one engine in a process.
+    commands = [[sys.executable, *sys.argv, "--only", engine] for engine in options.engines]
+    codes = [subprocess.run(command).returncode for command in commands]
+    return int(any(codes))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

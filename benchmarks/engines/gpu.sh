@@ -1,23 +1,16 @@
 #!/usr/bin/env bash
-# The JAX engine on one card, in under eight minutes: a table on the screen and in OUT/gpu.md, and a
-# profile of one step in OUT/profile (open it with xprof or Perfetto). Nothing is downloaded but what
-# is missing of keras, msgpack, pydantic and platformdirs; TensorFlow is not needed.
+# Measures each engine beside Keras's fit on a card: a table on the screen and in OUT/gpu.md.
+# Installs what it needs into OUT/venv. PYTHON: the Python for this environment.
 #
-#   benchmarks/engines/gpu.sh [OUT] [MORE OF gpu.py'S OPTIONS…]
+#   benchmarks/engines/gpu.sh [OUT] [OPTIONS OF gpu.py…]
 set -euo pipefail
-cd "$(dirname "$0")/../.."
-out=${1:-gpu-out}
-shift || true
-python=${PYTHON:-python3}
-mkdir -p "$out"
-# The repository's folders are the package fluffle: nothing of it needs to be installed.
-export PYTHONPATH=$PWD FLUFFLE_ENGINE=jax XLA_PYTHON_CLIENT_PREALLOCATE=false
-missing=$("$python" - <<'PYTHON'
-from importlib.util import find_spec
-print(*(name for name in ("keras", "msgpack", "pydantic", "numpy") if find_spec(name) is None))
-PYTHON
-)
-# shellcheck disable=SC2086 # names, one by one
-[ -z "$missing" ] || "$python" -m pip install --quiet $missing
-nvidia-smi --query-gpu=name,driver_version,memory.total --format=csv,noheader 2> /dev/null || echo "no NVIDIA card"
-timeout "${LIMIT_S:-450}" "$python" benchmarks/engines/gpu.py --profile "$out/profile" "$@" | tee "$out/gpu.md"
+root=$(cd "$(dirname "$0")/../.." && pwd)
+out=gpu-out
+if [[ $# -gt 0 && $1 != -* ]]; then out=$1; shift; fi
+python=$out/venv/bin/python
+[ -x "$python" ] || "${PYTHON:-python3}" -m venv "$out/venv"
+echo "installing into $out/venv …" >&2
+pip=("$python" -m pip install --quiet --disable-pip-version-check)
+"${pip[@]}" --require-hashes -r "$root/requirements/gpu.txt" -r "$root/requirements/build.txt"
+"${pip[@]}" --no-deps --no-build-isolation --editable "$root"
+FLUFFLE_REQUIRE_GPU=${FLUFFLE_REQUIRE_GPU:-1} "$python" "$root/benchmarks/engines/gpu.py" "$@" | tee "$out/gpu.md"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from fluffle.aggregator.ledger.record import trained_on, write_record
 from fluffle.aggregator.observers.presence import EVERY_S, LINES, MAX_REMEMBERED, SILENT_S, Presence
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
@@ -99,4 +100,31 @@ def test_the_service_says_who_joined_this_run(tmp_path: Path, said: list[str]) -
     assert said[1:] == ["worker run joined (1 slot)"]
     assert service.presence is not None
     assert service.presence.workers == 1
+    service.close()
+
+
+def test_the_devices_that_workers_name_are_recorded_within_bounds(tmp_path: Path) -> None:
+    broker = EmbeddedBroker()
+    port = broker.aggregator()
+    port.lead(0.0)
+    tables = Experiment.model_validate({"task": {"clients": 2}})
+    service = AggregatorService(RunContext(tables, tmp_path, run_id="run"), port)
+    service.begin()
+    worker = broker.worker("w", 4)
+
+    def hear(name: str, device: str | None) -> None:
+        worker.emit(Envelope.of(joined(name), {"trained_on": device} if device else None))
+        while service.pump(0.0):
+            pass
+
+    for name, device in (("a", "GPU 1 (L4)"), ("b", "CPU"), ("c", "CPU"), ("old", None)):
+        hear(name, device)
+    write_record(tmp_path, tables)  # as a resumed run does
+    assert trained_on(tmp_path) == ["CPU", "GPU 1 (L4)"]
+    assert service.presence is not None
+    assert service.presence.trained_on == {"a": "GPU 1 (L4)", "b": "CPU", "c": "CPU"}
+    for number in range(40):
+        hear("liar", f"{number}\x07" + "x" * 400)
+    assert len(trained_on(tmp_path)) == 32
+    assert all(len(name) <= 100 and name.isprintable() for name in trained_on(tmp_path))
     service.close()

@@ -60,6 +60,7 @@ def test_with_gpus_workers_and_evaluator_share_the_cards():
     for name in ("worker", "evaluator"):
         (device,) = ours[name]["deploy"]["resources"]["reservations"]["devices"]
         assert device == {"capabilities": ["gpu"], "driver": "nvidia", "count": -1}
+        assert ours[name]["environment"]["FLUFFLE_REQUIRE_GPU"] == "1"
     roles = ("passwords", "aggregator", "worker", "evaluator")
     assert {ours[name]["image"] for name in roles} == {"fluffle:gpu"}
     assert {ours[n]["build"]["args"]["TENSORFLOW"] for n in ("worker", "evaluator")} == {"gpu"}

@@ -181,6 +181,7 @@ def test_who_trains_gets_a_gpu_and_its_image_and_the_aggregator_does_not(tmp_pat
         (container,) = made[name]["containers"]
         assert container["image"] == "registry.example.org/fluffle:gpu"
         assert container["resources"]["limits"]["nvidia.com/gpu"] == 1
+        assert {"name": "FLUFFLE_REQUIRE_GPU", "value": "1"} in container["env"]
         # Nodes with GPUs are tainted so that nobody else comes
         assert [one["key"] for one in made[name]["tolerations"]] == ["nvidia.com/gpu"]
     (aggregator,) = made["aggregator"]["containers"]

@@ -78,16 +78,18 @@ def take_card(folder: Path) -> None:
 
     folder: the same for all processes that share the cards. They lock files in it.
     """
-    visible = cards().visible
-    if len(visible) < 2 or _seats:
+    names = [str(number) for number in range(len(cards().visible))]
+    if _VISIBLE in os.environ:
+        names = os.environ[_VISIBLE].split(",")
+    visible = cards().visible[: len(names)]
+    if len(visible) < 2:
         return
     try:
         number = _free_card(visible, folder / "cards")
     except OSError as error:
         number = secrets.randbelow(len(visible))
         _log.warning(f"The GPU is chosen at random, because {folder} cannot be used: {error}")
-    named = os.environ.get(_VISIBLE)
-    os.environ[_VISIBLE] = str(number) if named is None else named.split(",")[number].strip()
+    os.environ[_VISIBLE] = names[number].strip()
 
 
 def _free_card(visible: tuple[Card, ...], folder: Path) -> int:

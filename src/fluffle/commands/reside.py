@@ -15,8 +15,10 @@ from fluffle.commands.service import connect, may_leave_early, metrics_at, serve
 from fluffle.monitor.metrics import WorkerMetrics
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, UserError
-from fluffle.worker.engines.runtime import configure, import_ahead
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.engines.hardware import say_device, take_card
+from fluffle.worker.engines.registry import DEFAULT, ENGINES
+from fluffle.worker.engines.runtime import configure, engine_in_use, import_ahead
+from fluffle.worker.services.client_state import ClientStates, state_folder
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.service import ResidentService
 from fluffle.worker.tasks.arrays import ArrayTask
@@ -64,6 +66,7 @@ def reside(site: SiteOptions, gated: Callable[[RabbitMQWorkerPort], Gate]) -> No
     gated: a function that puts the site's ``Gate`` between the site and its connection to the
         broker.
     """
+    take_card(state_folder())
     options.use_task(site.task, site.data, 1)
     broker = connect(site.url, site.federation, site.client, site.connect_timeout)
     with metrics_at(*site.metrics, "site", site.federation) as (registry, ready):
@@ -86,6 +89,12 @@ def reside(site: SiteOptions, gated: Callable[[RabbitMQWorkerPort], Gate]) -> No
 
 
 def import_keras_ahead(task: str | None) -> None:
-    """If the task needs Keras, import it before the first model arrives."""
+    """If the task needs Keras, import it before the first model arrives. Log the device.
+
+    Raises: UserError if a GPU is required, and there is none.
+    """
     if task is None or not issubclass(class_in_file(task), ArrayTask):
         import_ahead()
+        say_device(ENGINES[engine_in_use() or DEFAULT.name])
+    else:
+        say_device(None)

@@ -29,8 +29,7 @@ def apart(
 
     Raises: the function's UserError; ChildProcessError if the process ends without an answer.
     """
-    # JAX must leave the GPU's memory to the run.
-    settings = {FOLDER: str(code.resolve()), "XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
+    settings = {FOLDER: str(code.resolve())}
     call = [function.__module__, function.__name__, *words]
     with tempfile.TemporaryDirectory() as folder:
         result = Path(folder) / "answer"

@@ -75,12 +75,14 @@ class Stream(StreamedTask):
         return tf.data.Dataset.from_tensor_slices(tuple(self.test())).take(70)
 
 
-def plan_of(task: type[Task], tables: dict[str, Any] | None = None, **attributes: Any) -> Plan:
-    """Returns a plan for two clients of this task, whose class gets these attributes."""
+def plan_of(
+    task: type[Task], tables: dict[str, Any] | None = None, clients: int = 2, **attributes: Any
+) -> Plan:
+    """Returns a plan for this task, whose class gets these attributes."""
     kind = type(f"{task.__name__}{next(_NUMBERS)}", (task,), attributes)
     tables = tables or {}
     training = {"batch_size": 16, "optimizer": "adam", **tables.get("training", {})}
     if "steps" not in training:
         training.setdefault("epochs", 2)
-    experiment = {"task": {"name": give(kind), "clients": 2}, **tables, "training": training}
+    experiment = {"task": {"name": give(kind), "clients": clients, "validation": 0.0}, **tables, "training": training}
     return Plan.of(Experiment.model_validate(experiment), "delta")

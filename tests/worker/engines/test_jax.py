@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -99,6 +100,19 @@ def test_equal_clients_of_a_small_model_train_together_by_default(
     outcomes: dict[str, Outcomes],
 ) -> None:
     assert outcomes["jax"]["lanes"].tolist() == [8, 1, 1, 1]
+
+
+def test_programs_for_cuda_keep_the_examples_on_the_card() -> None:
+    command = [sys.executable, "-m", "tests.worker.engines.jax_for_cuda"]
+    environment = os.environ | {"XLA_FLAGS": quick_flags()}
+    said = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, check=True)
+    facts = json.loads(said.stdout)
+    # A training and an evaluation get the same bytes from the host, whatever the data set is.
+    assert len(facts["uint8"]) == 2
+    assert facts["uint8"] == facts["int32"] == facts["larger"]
+    assert not any(program["outside"] for program in facts["uint8"])
+    # A GPU takes many more small models than a CPU, but fewer of those with large outputs.
+    assert facts["lanes"] == [8, 256, 8, 1]
 
 
 def test_runs_on_jax_do_not_import_tensorflow(outcomes: dict[str, Outcomes]) -> None:

@@ -8,8 +8,10 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 
+from fluffle.schemas import UserError
 from fluffle.worker.engines.jax.layout import Shape
 from fluffle.worker.engines.jax.program import Program
 from fluffle.worker.tasks.structure import mapped
@@ -86,5 +88,13 @@ class _Traced:
 def _on_device(task: Task, part: str) -> Any:
     examples = examples_of(task, part)
     weights = weights_of(task, examples) if part == "dataset" else None
-    x, y = (mapped(jnp.asarray, one) for one in examples)
+    try:
+        x, y = jax.block_until_ready([mapped(jnp.asarray, one) for one in examples])
+    except RuntimeError as error:
+        if "RESOURCE_EXHAUSTED" not in str(error):
+            raise
+        raise UserError(
+            f"the examples of {part}() do not fit into the GPU's memory, where JAX keeps all of "
+            "them. Remove training.engine to use TensorFlow, which can copy them batch by batch."
+        ) from None
     return x, y, None if weights is None else jnp.asarray(weights)

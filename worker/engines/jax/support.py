@@ -5,6 +5,7 @@ batches may be padded.
 from __future__ import annotations
 
 import inspect
+import math
 from typing import Any
 
 import keras
@@ -20,6 +21,14 @@ from fluffle.worker.training.variables import has_own, tables_of
 
 _ENGINE = "training.engine = 'jax'"
 _INSTEAD = "remove training.engine to use TensorFlow"
+
+#: By default, the models of all lanes on a CPU have at most this many values together. Larger
+#: models train faster alone, because their lanes do not fit into a processor's cache.
+_IN_CACHE = 2_000_000
+#: The same for the weights and the layers' outputs on a GPU. With gradients and the optimizer's
+#: state, these values need about 2 GB.
+_ON_GPU = 100_000_000
+_LANES_ON_CPU, _LANES_ON_GPU = 8, 256
 
 
 def check_plan(plan: Plan) -> None:
@@ -69,6 +78,40 @@ def convolves_on_cpu(model: keras.Model) -> bool:
     import jax
 
     return _convolves(model) and jax.default_backend() == "cpu"
+
+
+def default_lanes(model: keras.Model, batch_size: int, platform: str) -> int:
+    """Returns how many equal clients train together if the plan does not say.
+
+    platform: JAX's name for the kind of device. The result does not depend on a card's memory, so
+    that a run compiles the same programs on every card.
+    """
+    weights = int(model.count_params())
+    if platform == "cpu":
+        return min(_LANES_ON_CPU, max(1, _IN_CACHE // weights))
+    outputs = _outputs_of(model)
+    if outputs is None:
+        return min(_LANES_ON_CPU, max(1, _ON_GPU // weights))
+    return min(_LANES_ON_GPU, max(1, _ON_GPU // (weights + batch_size * outputs)))
+
+
+def _outputs_of(model: keras.Model) -> int | None:
+    """Returns how many values all layers compute for one example. Returns None if Keras does not
+    know their shapes, as in a subclass of ``keras.Model``.
+    """
+    try:
+        outputs = keras.tree.flatten([layer.output for layer in model.layers])
+    except (AttributeError, ValueError):
+        return None
+    shapes = [output.shape[1:] for output in outputs]
+    if any(None in shape for shape in shapes):
+        return None
+    total = sum(math.prod(shape) for shape in shapes)
+    for inner in (layer for layer in model.layers if isinstance(layer, keras.Model)):
+        if (values := _outputs_of(inner)) is None:
+            return None
+        total += values
+    return int(total)
 
 
 def is_slower(model: keras.Model) -> bool:

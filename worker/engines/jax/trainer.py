@@ -32,6 +32,7 @@ from fluffle.worker.engines.jax.support import (
     check_task,
     convolves_on_cpu,
     decides_alone,
+    default_lanes,
 )
 from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
@@ -47,9 +48,6 @@ from fluffle.worker.training.variables import values_of
 
 T = TypeVar("T")
 
-#: By default, the models of all lanes together have at most this many values. Larger models train
-#: faster alone, because their lanes do not fit into a processor's cache.
-_QUICK = 2_000_000
 #: How many clients are compared to find out whether all clients are equal.
 _COMPARED = 50
 
@@ -100,7 +98,7 @@ class JaxTrainer(ModelTrainer):
         stragglers = (self.plan.devices or DevicesTable()).with_preset.stragglers
         if stragglers or len(shapes) > 1:
             return 1
-        return min(8, max(1, _QUICK // int(self._model.count_params())))
+        return default_lanes(self._model, self.plan.training.batch_size, jax.default_backend())
 
     def shape(self, client: str, epochs: int | None) -> Shape:
         """Returns the sizes for which a client's training is compiled. Trainings with equal

@@ -1,4 +1,5 @@
-# Workers and evaluator get one NVIDIA GPU each. The aggregator does not change.
+# Workers and evaluator get one NVIDIA GPU each, and end with an error if they cannot use it.
+# The aggregator does not change.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -14,6 +15,7 @@ patches:
             containers:
               - name: worker
                 image: fluffle:gpu
+                env: [{name: FLUFFLE_REQUIRE_GPU, value: "1"}]
                 resources:
                   limits: {nvidia.com/gpu: 1, memory: 4Gi}
   - patch: |
@@ -28,5 +30,6 @@ patches:
             containers:
               - name: evaluator
                 image: fluffle:gpu
+                env: [{name: FLUFFLE_REQUIRE_GPU, value: "1"}]
                 resources:
                   limits: {nvidia.com/gpu: 1, memory: 4Gi}

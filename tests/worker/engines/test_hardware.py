@@ -1,0 +1,149 @@
+"""What a process says about its device, and which card it takes.
+
+A small library plays NVIDIA's driver. TensorFlow's build for CPUs cannot use its cards.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from fluffle.worker.engines import start_messages
+
+DRIVER = r"""
+#include <stdio.h>
+#include <stdlib.h>
+int cuInit(unsigned flags) { return atoi(getenv("DRIVER_ERROR")); }
+int cuDeviceGetCount(int *count) { *count = atoi(getenv("DRIVER_CARDS")); return 0; }
+int cuDeviceGet(int *device, int number) { *device = number; return 0; }
+int cuDeviceGetName(char *name, int size, int device) { snprintf(name, size, "Toy"); return 0; }
+int cuDeviceGetPCIBusId(char *id, int size, int at) { snprintf(id, size, "%d", at); return 0; }
+int cuDeviceGetUuid(char *id, int device) { return 0; }
+"""
+TAKE = """
+import os, pathlib, sys
+from fluffle.worker.engines.hardware import take_card
+take_card(pathlib.Path(sys.argv[1]))
+print(os.environ.get("CUDA_VISIBLE_DEVICES"), flush=True)
+sys.stdin.read()
+"""
+SAY = """
+import logging, os, sys
+from fluffle.schemas import UserError
+from fluffle.worker.engines.hardware import say_device
+from fluffle.worker.engines.registry import DEFAULT
+from fluffle.worker.engines.runtime import configure, import_ahead
+logging.basicConfig(stream=sys.stdout, level="INFO", format="%(levelname)s %(message)s")
+configure(1)
+import_ahead()
+say_device(DEFAULT)
+os.environ["FLUFFLE_REQUIRE_GPU"] = "1"
+try:
+    say_device(DEFAULT)
+except UserError as error:
+    print(error)
+"""
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="CUDA needs Linux")
+
+
+@pytest.fixture(scope="module")
+def driver(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The environment of a process on a machine with two cards."""
+    folder = tmp_path_factory.mktemp("driver")
+    command = ["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", folder / "libcuda.so.1"]
+    subprocess.run(command, input=DRIVER, text=True, check=True)
+    inherited = {k: v for k, v in os.environ.items() if k != "CUDA_VISIBLE_DEVICES"}
+    return inherited | {"LD_LIBRARY_PATH": str(folder), "DRIVER_CARDS": "2", "DRIVER_ERROR": "0"}
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as opened:
+        yield opened
+
+
+def take(stack: ExitStack, folder: Path, environment: dict[str, str]) -> tuple[str, ExitStack]:
+    """Start a process that takes a card. Returns the card, and what ends the process."""
+    own = stack.enter_context(ExitStack())
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    command = [sys.executable, "-c", TAKE, folder]
+    process = own.enter_context(subprocess.Popen(command, env=environment, text=True, **pipes))
+    return process.stdout.readline().strip(), own
+
+
+def test_processes_spread_over_the_cards_and_a_new_one_replaces_one_that_ended(
+    driver: dict[str, str], stack: ExitStack, tmp_path: Path
+) -> None:
+    taken = [take(stack, tmp_path, driver) for _ in range(3)]
+    assert [card for card, _ in taken] == ["0", "1", "0"]
+    taken[0][1].close()
+    assert take(stack, tmp_path, driver)[0] == "0"
+
+
+def test_only_cards_that_the_user_has_made_visible_are_taken(
+    driver: dict[str, str], stack: ExitStack, tmp_path: Path
+) -> None:
+    chosen = driver | {"CUDA_VISIBLE_DEVICES": "5,GPU-8f"}
+    assert [take(stack, tmp_path, chosen)[0] for _ in range(2)] == ["5", "GPU-8f"]
+    assert take(stack, tmp_path, driver | {"DRIVER_CARDS": "1"})[0] == "None"
+
+
+def test_without_a_folder_for_locks_a_process_still_gets_a_card(
+    driver: dict[str, str], stack: ExitStack, tmp_path: Path
+) -> None:
+    (tmp_path / "file").touch()
+    assert take(stack, tmp_path / "file", driver)[0] in ("0", "1")
+
+
+@pytest.mark.tensorflow
+def test_a_card_that_is_not_used_is_named_with_the_remedy(driver: dict[str, str]) -> None:
+    done = subprocess.run([sys.executable, "-c", SAY], env=driver, capture_output=True, text=True)
+    warning, device, error = done.stdout.splitlines()
+    assert warning.startswith("WARNING This process uses the CPU, not the GPU Toy: this build")
+    assert device == "INFO This process uses the CPU."
+    assert error.startswith("a GPU is required")
+    assert "pip install 'fluffle[gpu]'" in warning
+    assert "pip install 'fluffle[gpu]'" in error
+
+
+@pytest.mark.parametrize(
+    ("variables", "cause"),
+    [
+        ({"DRIVER_ERROR": "100"}, "no NVIDIA card was found"),
+        ({"DRIVER_ERROR": "803"}, "NVIDIA's driver does not work (CUDA error 803)"),
+        ({"DRIVER_ERROR": "100", "CUDA_VISIBLE_DEVICES": ""}, "with CUDA_VISIBLE_DEVICES=''"),
+        ({"FLUFFLE_REQUIRE_GPU": "maybe"}, "FLUFFLE_REQUIRE_GPU=maybe must be 1 or 0"),
+    ],
+)
+def test_a_process_that_requires_a_gpu_says_why_there_is_none(
+    variables: dict[str, str], cause: str, driver: dict[str, str]
+) -> None:
+    script = "from fluffle.worker.engines.hardware import use_device; use_device(None)"
+    environment = driver | {"FLUFFLE_REQUIRE_GPU": "1"} | variables
+    done = subprocess.run(
+        [sys.executable, "-c", script], env=environment, capture_output=True, text=True
+    )
+    assert cause in done.stderr.splitlines()[-1]
+
+
+def test_what_tensorflow_says_about_a_card_is_not_hidden(caplog: pytest.LogCaptureFixture) -> None:
+    too_new = "TensorFlow was not built with CUDA kernel binaries compatible with this card."
+    heard = f"""\
+I0000 00:00:17.9 14 port.cc:153] oneDNN custom operations are on.
+W0000 00:00:17.0 14 dlopen_checker.cc:38] Could not load dynamic library 'libtoy.so.12'; dlerror: …
+W0000 00:00:17.0 14 gpu_device.cc:2359] Cannot dlopen some GPU libraries.
+W0000 00:00:17.5 14 gpu_device.cc:2453] {too_new}
+W0000 00:00:17.6 14 gpu_device.cc:2453] {too_new}
+"""
+    with caplog.at_level(logging.WARNING):
+        start_messages._pass_on(heard)
+    assert caplog.messages == [too_new]
+    assert "libtoy.so.12" in start_messages.missing_libraries
