@@ -15,6 +15,7 @@ from fluffle.aggregator.ledger.failed_clients import failed_clients
 from fluffle.aggregator.ledger.personal import personal
 from fluffle.aggregator.ledger.privacy import privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.record import trained_on
 from fluffle.aggregator.ledger.view import facts
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Experiment, UserError
@@ -64,6 +65,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "virtual_s": elapsed_s if now.virtual else None,
         "updates_per_s": round(now.counted / since_first_s, 3) if since_first_s else None,
         "train_fraction": None if fraction is None else round(fraction, 4),
+        "trained_on": trained_on(ledger.folder),
         "weights_sha256": sha,
         "bytes_up": now.bytes_up,
         "bytes_down": now.bytes_down,

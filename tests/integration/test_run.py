@@ -43,6 +43,7 @@ def test_an_embedded_run_learns_and_its_ledger_is_right(
     assert summary["accuracy"] > 0.9
     assert summary["evaluated_version"] == 40
     assert 0 < summary["train_fraction"] <= 1
+    assert summary["trained_on"] == ["CPU"]
     assert "ok: test-" in verified(start, tmp_path / "out")
 
 
@@ -55,6 +56,7 @@ def test_a_run_on_a_private_rabbitmq_with_worker_processes(
     )
     assert run.wait() == 0, run.output
     assert run.summary()["accuracy"] > 0.7
+    assert run.summary()["trained_on"] == ["CPU"]
     verified(start, tmp_path / "out")
 
 

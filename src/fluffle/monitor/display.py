@@ -188,6 +188,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         ("time", f"{_duration(summary['wall_s'])}, {summary['updates_per_s'] or '–'} updates/s"),
         ("virtual time", _duration(summary["virtual_s"]) if summary["virtual_s"] else None),
         ("training", f"{_percent(summary['train_fraction'])} of the slots' time"),
+        ("trained on", ", ".join(summary.get("trained_on", ())) or None),
         ("memory", f"{human_bytes(MB * peak)} at its peak" if peak else None),
         *_privacy(summary.get("privacy")),
         ("kept updates", f"{kept} updates, {human_bytes(summary['kept_bytes'])}" if kept else None),
