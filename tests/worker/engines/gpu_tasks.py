@@ -52,8 +52,8 @@ class Tokens(Images):
     def model(self) -> Any:
         from keras import Input, Sequential, layers
 
-        pooled = [layers.Embedding(200, self.units), layers.GlobalAveragePooling1D()]
-        return Sequential([Input((35,), dtype="int32"), *pooled, layers.Dense(3, "softmax")])
+        hidden = [layers.Embedding(200, self.units), layers.Flatten()]
+        return Sequential([Input((35,), dtype="int32"), *hidden, layers.Dense(3, "softmax")])
 
     def dataset(self) -> Examples:
         x, y = super().dataset()
@@ -84,5 +84,9 @@ def plan_of(
     training = {"batch_size": 16, "optimizer": "adam", **tables.get("training", {})}
     if "steps" not in training:
         training.setdefault("epochs", 2)
-    experiment = {"task": {"name": give(kind), "clients": clients, "validation": 0.0}, **tables, "training": training}
+    experiment = {
+        "task": {"name": give(kind), "clients": clients, "validation": 0.0},
+        **tables,
+        "training": training,
+    }
     return Plan.of(Experiment.model_validate(experiment), "delta")

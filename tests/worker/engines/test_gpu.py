@@ -213,7 +213,7 @@ def test_a_models_own_step_gets_its_examples(gpu: Gpu) -> None:
 @pytest.mark.skipif(not STANDIN, reason="FLUFFLE_TEST_GPU_PYTHON is not set")
 @pytest.mark.timeout(900)
 def test_on_a_stand_in_at_most_three_models_cross_the_bus() -> None:
-    cases = ["uint8", "int16", "int32", "tokens", "stream", "fedprox", "moon"]
+    cases = ["uint8", "int16", "int32", "tokens", "stream", "fedprox", "adam"]
     command = [*shlex.split(STANDIN), "-m", "tests.worker.engines.gpu_bus", *cases]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
     results = [json.loads(line) for line in done.stdout.splitlines()]
