@@ -13,6 +13,7 @@ from pathlib import Path
 from fluffle.broker.tracing import OFF, Tracing
 from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Experiment, Tensors
+from fluffle.schemas.provenance import DataDescription
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,12 @@ class RunContext:
     code: Path = field(default_factory=usual_code)
     #: The place of the task's data, if the user has named one. The run folder records it.
     data: Path | None = None
+    #: What the task's data are like. Empty if this process does not read them.
+    description: DataDescription = field(default_factory=DataDescription)
+    #: The layers of the task's Keras model, as JSON. The run folder stores them.
+    architecture: str | None = None
+    #: Whether the run may continue although its code or its data have changed.
+    accept_changes: bool = False
     #: The weights of version 0. Default: a worker or the evaluator builds these weights.
     initial: Tensors | None = None
     #: "real" or "virtual". A virtual run never resumes, so its ledger need not survive a loss of

@@ -6,13 +6,15 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Container, Sequence
+from dataclasses import replace
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.selection import Arrival, Selector
 from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.damage import blamed
-from fluffle.aggregator.ledger.disk import cannot_write
+from fluffle.aggregator.ledger.disk import writing
 from fluffle.aggregator.ledger.privacy import INITIAL_CAVEAT, noise_of, require_accounting
+from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
 from fluffle.aggregator.ledger.record import write_record
 from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.view import recorded
@@ -23,7 +25,6 @@ from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.selections.registry import make_selection
 from fluffle.aggregator.strategies.base import asks_of
-from fluffle.aggregator.strategies.custom import keep_code, own_code
 from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
@@ -237,7 +238,10 @@ class AggregatorService:
         if self._waited and newest is not None:
             self._check_led(newest.model())
         run_id, clock = self._run.new_run_id(), self._run.clock
+        has_changes = ledger.check_continues(replace(self._run, experiment=experiment))
         if not ledger.open_run(experiment, run_id, started, clock, self._run.code):
+            if has_changes:
+                _log.warning("This run has finished, so its results are from before the change.")
             self._ended = ledger.meta["status"]
             return
         stands = ledger.meta["epoch"], ledger.meta["status"]
@@ -246,11 +250,12 @@ class AggregatorService:
             # run, by starting an aggregator again.
             self._ended = stands[1]
             return
+        stages = stages_of(self.folder, ledger.meta)
+        with writing(self.folder):
+            write_provenance(self._run, stages, ledger.latest_version())
         self._leader = self._lead_run(newest)
-        try:
+        with writing(self.folder):
             write_record(self.folder, experiment, self._run.data)
-        except OSError as error:
-            raise cannot_write(self.folder, error) from error
         self._leader.start(self._run.initial)
 
     def _check_led(self, newest: GlobalModel | None) -> None:
@@ -283,8 +288,6 @@ class AggregatorService:
         strategy = protected(strategy, experiment, *noise_of(ledger.meta))
         if Plan.of(experiment, strategy.sends, asks_of(strategy)).keeps_state:
             checkpoint.states = ledger.client_states()
-        for name in own_code(experiment):
-            keep_code(name, self._run.code, self.folder)
         if experiment.samples_secretly:
             checkpoint.sampling_key = bytes.fromhex(ledger.meta["sampling_key"])
         if checkpoint.state is not None:

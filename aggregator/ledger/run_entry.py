@@ -9,10 +9,11 @@ from pathlib import Path
 from fluffle.aggregator.ledger.database import Database
 from fluffle.aggregator.ledger.leftovers import refuse_newer, refuse_without_run
 from fluffle.aggregator.ledger.privacy import new_secrets
+from fluffle.aggregator.ledger.provenance import check_unchanged
 from fluffle.aggregator.ledger.record import arithmetic
 from fluffle.aggregator.ledger.same_run import as_begun, difference_of
 from fluffle.aggregator.ledger.weights import StaleLeader
-from fluffle.aggregator.strategies.custom import check_code
+from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, UserError
 
 
@@ -27,6 +28,18 @@ class RunEntry(Database):
         stored = self._stored_experiment()
         return experiment if stored is None else as_begun(experiment, stored)
 
+    def check_continues(self, run: RunContext) -> bool:
+        """Check that the folder's run, if there is one, has the same experiment, code and data.
+
+        Returns whether the code or the data have changed in a way that is allowed. Raises:
+        UserError.
+        """
+        stored = self._stored_experiment()
+        if stored is None:
+            return False
+        self._check_same(stored, run.experiment, run.clock)
+        return check_unchanged(run, self.meta, self.latest_version())
+
     def open_run(
         self,
         experiment: Experiment,
@@ -40,8 +53,8 @@ class RunEntry(Database):
 
         code: the folder of users' classes; by default the current folder.
         Returns False if the run is finished and its limits, such as the number of versions, were
-        not increased. Raises: UserError if the folder's run has another experiment or other code,
-        or if the folder has files that are newer than its ledger.
+        not increased. Raises: UserError if the folder's run has another experiment, or if
+        the folder has files that are newer than its ledger.
         """
         # Use one transaction. So if two aggregators start at once, the second aggregator finds the
         # run of the first aggregator, and does not reset the run's epoch.
@@ -51,7 +64,6 @@ class RunEntry(Database):
                 refuse_without_run(self.folder)
             else:
                 self._check_same(stored, experiment, clock)
-                check_code(experiment, code or Path(), self.folder)
                 refuse_newer(self.folder, self.latest_version(), int(self.meta["epoch"]))
             # Leave out empty keys, so that an earlier release that does not know these keys can
             # read the run.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, cast
@@ -18,12 +17,8 @@ import numpy as np
 from fluffle.aggregator.strategies.base import Asking, Evaluating, State, Strategy, model_of
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import STRATEGY, blamed, guarded
-from fluffle.plugins.user_code import place_of
-from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
+from fluffle.schemas import ClientUpdate, Tensors, UserError
 from fluffle.schemas.tensors import DTYPES, NAME, misfit, not_finite, spec
-
-#: The folder for users' files inside a run folder.
-CODE = "code"
 
 
 def custom_strategy(name: str, folder: Path, parameters: Mapping[str, Any]) -> Strategy:
@@ -49,62 +44,6 @@ def custom_strategy(name: str, folder: Path, parameters: Mapping[str, Any]) -> S
             f"{class_name} in {path.name} must set sends = 'delta' or sends = 'weights'."
         )
     return CustomStrategy(strategy, path)
-
-
-def own_code(experiment: Experiment) -> list[str]:
-    """Returns the names of the users' classes that influence the aggregator's decisions:
-    ``FILE.py:Class``. The run folder stores a copy of each file.
-    """
-    names = (
-        experiment.aggregation.strategy,
-        experiment.participation.selection,
-        experiment.aggregation.trigger,
-    )
-    return [name for name in names if user_code.is_custom(name)]
-
-
-def keep_code(name: str, folder: Path, run_folder: Path) -> None:
-    """Copy the file of a user's class into the run folder when the run begins.
-
-    For a class from a notebook or script, the class's source text is stored, if this text is known.
-    """
-    kept, text = _copy_of(name, folder, run_folder)
-    if text is None or kept.exists():
-        return
-    kept.parent.mkdir(exist_ok=True)
-    kept.write_bytes(text)
-
-
-def changed_code(experiment: Experiment, folder: Path, run_folder: Path) -> Path | None:
-    """If a user's file has changed since the run began, returns the path of the original file in
-    the run folder. Returns None if no file has changed.
-    """
-    for name in own_code(experiment):
-        kept, text = _copy_of(name, folder, run_folder)
-        if text is not None and kept.exists() and kept.read_bytes() != text:
-            return kept
-    return None
-
-
-def check_code(experiment: Experiment, folder: Path, run_folder: Path) -> None:
-    """Raises: UserError if a user's file has changed since the run began."""
-    if kept := changed_code(experiment, folder, run_folder):
-        raise UserError(
-            f"{kept.name} was changed after the run in {run_folder} had started. Restore the "
-            f"original from {kept}, or choose another --out."
-        )
-
-
-def _copy_of(name: str, folder: Path, run_folder: Path) -> tuple[Path, bytes | None]:
-    """Returns the path in the run folder for a copy of the file that defines a class, and the
-    present contents of this file. The contents are None if the source text is not known.
-    """
-    made = user_code.registered(name, "strategy")
-    path = place_of(name, folder)[0] if made is None else Path(f"{made.__name__}.py")
-    kept, text = run_folder / CODE / path.name, None
-    with suppress(OSError, TypeError):
-        text = path.read_bytes() if made is None else inspect.getsource(made).encode()
-    return kept, text
 
 
 class CustomStrategy:

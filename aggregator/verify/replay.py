@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 import numpy as np
 
@@ -19,6 +20,7 @@ from fluffle.aggregator.coordinator.admission import restored
 from fluffle.aggregator.coordinator.selection import client_order
 from fluffle.aggregator.ledger.archive import Place, read_kept
 from fluffle.aggregator.ledger.privacy import noise_of
+from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.record import arithmetic
 from fluffle.aggregator.strategies.base import (
@@ -28,9 +30,9 @@ from fluffle.aggregator.strategies.base import (
     update_spec,
     with_evaluations,
 )
-from fluffle.aggregator.strategies.custom import CODE
 from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.base.sizes import human_bytes
+from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, Tensors, UserError, decode
 from fluffle.schemas.tensors import Array, spec, tensors_sha256
 
@@ -96,17 +98,32 @@ def replay(ledger: LedgerReader) -> ReplayResult:
             "it starts with aggregation.keep_updates = true"
         )
     _refuse_two_rules(ledger, experiment)
+    _refuse_two_strategies(ledger, experiment)
     done = ReplayResult()
     made_on = json.loads(ledger.meta["arithmetic"])
     if made_on != [arithmetic()]:
         done.elsewhere = " and ".join(made_on)
+    code = ledger.folder / CODE
     try:
-        strategy = make_strategy(experiment, ledger.folder / CODE)
-        strategy = protected(strategy, experiment, *noise_of(ledger.meta, again=True))
-        _replay(ledger, experiment, strategy, done)
+        with imported_from(code.absolute(), files_of([experiment.aggregation.strategy], code)):
+            strategy = make_strategy(experiment, code)
+            strategy = protected(strategy, experiment, *noise_of(ledger.meta, again=True))
+            _replay(ledger, experiment, strategy, done)
     except Wrong as wrong:
         done.problem = str(wrong)
     return done
+
+
+def _refuse_two_strategies(ledger: LedgerReader, experiment: Experiment) -> None:
+    """Raises: UserError if the user has changed the strategy's code during the run."""
+    files = files_of([experiment.aggregation.strategy], ledger.folder / CODE)
+    stages = stages_of(ledger.folder, ledger.meta)
+    for stage, following in pairwise(stages):
+        if name := changed_file(stage, files):
+            raise UserError(
+                f"{name} was changed after version {following.since_version} or later, so one "
+                "strategy cannot recompute all versions. Verify the run without --replay."
+            )
 
 
 def _refuse_two_rules(ledger: LedgerReader, experiment: Experiment) -> None:

@@ -63,6 +63,7 @@ def run(
     code: str | Path | None = None,
     trackers: Sequence[Tracker] = (),
     progress: bool = True,
+    accept_changes: bool = False,
     **overrides: Any,
 ) -> Run:
     """Run or resume an experiment; returns the run.
@@ -74,6 +75,7 @@ def run(
         arrays from ``Run.weights``.
     code: the folder of the experiment's Python files. Default: the experiment file's folder.
     progress: whether to show the run's progress in a terminal or a notebook.
+    accept_changes: continue the run in ``out`` although its code or its data have changed.
     overrides: settings by key: ``quorum=5``, ``**{"task.name": "mnist-cnn"}``. ``None`` removes a
         key. ``task``, ``strategy``, ``algorithm`` and ``partition`` also accept a class.
 
@@ -107,7 +109,13 @@ def run(
         Display(name, quiet=not progress) as display,
     ):
         summary = launch(
-            RunContext(resolved.experiment, folder, code=resolved.code, clock=clock),
+            RunContext(
+                resolved.experiment,
+                folder,
+                code=resolved.code,
+                clock=clock,
+                accept_changes=accept_changes,
+            ),
             display,
             Placement(broker, workers=workers, slots=slots),
             initial=Path(initial) if isinstance(initial, str | Path) else initial,
@@ -141,16 +149,27 @@ def _alone() -> Iterator[None]:
 
 
 def load(
-    folder: str | Path, *, code: str | Path | None = None, data: str | Path | None = None
+    folder: str | Path,
+    *,
+    code: str | Path | None = None,
+    data: str | Path | None = None,
+    accept_changes: bool = False,
 ) -> Run:
     """Open the run in this folder.
 
-    code: the folder of the task's file, which is needed to build the run's model.
+    code: the folder of the task's file. A run of release 0.2.0 or earlier needs it to build its
+        model. Later runs have a copy of their code.
     data: the place of the task's data, if they were moved after the run.
+    accept_changes: build the model from the files in ``code`` although they have changed.
     Raises: UserError.
     """
     if is_sweep(Path(folder)):
         raise UserError(
             f"{folder} contains a sweep. fl.Sweep({str(folder)!r}) opens all of its runs."
         )
-    return Run(folder, code=code or os.environ.get("FLUFFLE_TASK"), data=data)
+    return Run(
+        folder,
+        code=code or os.environ.get("FLUFFLE_TASK"),
+        data=data,
+        accept_changes=accept_changes,
+    )

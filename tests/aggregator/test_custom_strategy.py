@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.strategies.base import Strategy, model_of
-from fluffle.aggregator.strategies.custom import keep_code
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, UserError
 from tests.docs import example
@@ -139,15 +138,6 @@ def test_a_strategy_that_asks_clients_for_more_may_be_built_on_ours(tmp_path: Pa
     )
     strategy = load(tmp_path, code)
     assert getattr(strategy, "asks", None) == "control-variate-II"
-
-
-def test_the_run_folder_keeps_the_file_that_the_run_began_with(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text("before")
-    (tmp_path / "run").mkdir()
-    keep_code("own:HalfLife", tmp_path, tmp_path / "run")
-    (tmp_path / "own.py").write_text("after")
-    keep_code("own:HalfLife", tmp_path, tmp_path / "run")
-    assert (tmp_path / "run" / "code" / "own.py").read_text() == "before"
 
 
 def test_importing_what_a_strategy_is_made_of_imports_neither_tensorflow_nor_the_command_line() -> (

@@ -396,16 +396,19 @@ def test_the_model_of_a_run_is_built_with_the_data_of_this_run(tmp_path: Path) -
     # Then each model has the scale of its own data, also after a load and in an export
     loaded = fl.load(a.folder, code=tmp_path)
     assert [run.model.layers[0].scale for run in (a, b, loaded)] == [1 / 4, 1 / 8, 1 / 4]
-    exported = export(a.folder, "keras", "last", tmp_path / "a.keras", code=tmp_path)
+    exported = export(a.folder, "keras", "last", tmp_path / "a.keras")
     assert '"scale": 0.25' in zipfile.ZipFile(exported).read("config.json").decode()
     # And so has a finished run of an earlier release, whose folder does not name its data
     (b.folder / "environment.json").unlink()
     again = fl.run(b.experiment, code=tmp_path, data=tmp_path / "b", out=b.folder, clock="virtual")
     assert again.model.layers[0].scale == 1 / 8
-    # And if the data were moved, the user must say where they are
+    # And the model needs no data, unless the folder has no copy of its layers
     moved = (tmp_path / "a").rename(tmp_path / "moved")
     fl.run(task=task, out=tmp_path / "run", versions=1, clock="virtual", progress=False)
-    with pytest.raises(fl.UserError, match=r"there is no data at .*a. If you have moved"):
+    assert a.model.layers[0].scale == 1 / 4
+    for name in ("architecture.json", "model.keras", "x.npy"):
+        (tmp_path / name if name == "x.npy" else a.folder / name).unlink()
+    with pytest.raises(fl.UserError, match=r"there is no data at .*a, .* If you have moved"):
         a.model_of("last")
     assert fl.load(a.folder, code=tmp_path, data=moved).model.layers[0].scale == 1 / 4
 

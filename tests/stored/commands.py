@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import sqlite3
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -37,3 +38,12 @@ def asked(*arguments: object) -> Any:
     code, out, err = fluffle(*arguments, "--json")
     assert code == 0, err or out
     return json.loads(out)
+
+
+def ask(run: Path, sql: str) -> list[Any]:
+    with contextlib.closing(sqlite3.connect(run / "ledger.sqlite")) as db:
+        return db.execute(sql).fetchall()
+
+
+def versions(run: Path) -> list[str]:
+    return [one for (one,) in ask(run, "SELECT weights_sha256 FROM versions ORDER BY version")]

@@ -5,15 +5,14 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from tests.stored.commands import HERE, asked, fluffle, unpack
+import fluffle as fl
+from tests.stored.commands import HERE, ask, asked, fluffle, unpack, versions
 
 EXPECTED: dict[str, Any] = json.loads((HERE / "6f1d0fa" / "expected.json").read_text())
 RUNS = [name for name, found in EXPECTED.items() if isinstance(found, dict) and "versions" in found]
@@ -58,15 +57,6 @@ def test_a_run_goes_on(name: str, stored: Path, tmp_path: Path) -> None:
         assert all(sorted(mine) == [*range(1, len(mine) + 1)] for mine in turns.values())
 
 
-def ask(run: Path, sql: str) -> list[Any]:
-    with closing(sqlite3.connect(run / "ledger.sqlite")) as db:
-        return db.execute(sql).fetchall()
-
-
-def versions(run: Path) -> list[str]:
-    return [one for (one,) in ask(run, "SELECT weights_sha256 FROM versions ORDER BY version")]
-
-
 def test_a_model_and_a_sweep_are_read(stored: Path, tmp_path: Path) -> None:
     code, _, err = fluffle(
         *("export", stored / "runs" / "plain", "--format", "npz", "--out", tmp_path / "m.npz")
@@ -86,3 +76,29 @@ def test_sites_keep_their_keys_and_their_logs(
     for name in ("north", "south"):
         log = f"sites/{name}/audit.jsonl"
         assert asked("audit", "verify", log) == EXPECTED[log]
+
+
+@pytest.fixture
+def readers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    unpack("6f1d0fa/readers.tar.gz", tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.tensorflow
+@pytest.mark.usefixtures("readers")
+def test_a_run_keeps_the_order_of_classes_of_its_release() -> None:
+    for last in (33, 36):  # first by the release's rule, then by the stored description
+        run = fl.run("shapes.toml", out="runs/shapes", slots=1, versions=last, progress=False)
+        assert run.accuracy == 1
+    assert run.classes[:5] == ("0", "1", "10", "11", "2")
+
+
+@pytest.mark.tensorflow
+@pytest.mark.usefixtures("readers")
+def test_a_run_keeps_the_row_numbers_that_its_release_read() -> None:
+    Path("runs/index/model.keras").unlink()
+    assert fl.load("runs/index").model.input_shape == (None, 3)
+    before = versions(Path("runs/index"))
+    run = fl.run("keras.toml", out="runs/index", clock="virtual", versions=14, progress=False)
+    assert versions(run.folder)[: len(before)] == before
+    assert run.columns[1:] == ("age", "stay")

@@ -137,7 +137,7 @@ def test_a_setting_that_fails_goes_no_further_and_is_tried_again(toy: Path) -> N
     assert len(done.failed) == 2
     # And once it is mended it takes its place
     code.write_text(good)
-    again = sweep(toy)
+    again = sweep(toy, accept_changes=True)
     assert (42, 8) in lengths(again)[0.5]
     assert again.failed == {}
 

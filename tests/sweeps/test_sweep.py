@@ -264,7 +264,7 @@ def test_a_run_that_fails_says_why_and_the_others_go_on(toy: Path) -> None:
     assert "too fast" in why
     # And once it is mended, the same call does what is missing
     task.write_text(good)
-    again = sweep(toy, grid, seeds=1)
+    again = sweep(toy, grid, seeds=1, accept_changes=True)
     assert (len(again.runs), again.failed) == (2, {})
     assert done.runs[0].id == again.runs[0].id
 

@@ -23,6 +23,7 @@ from fluffle.worker.files.folders import (
     read_each_part,
 )
 from fluffle.worker.files.names import doubts_about
+from fluffle.worker.files.remembered import remembered
 from fluffle.worker.files.understood import line, passed_over, several, shortened
 from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
 
@@ -36,6 +37,7 @@ _PART = re.compile(r"^(train|test|val)(ing|idation|id)?[_. -]?|[_. -]?(train|tes
 _BROKEN = (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile, zlib.error)
 
 
+@remembered
 def read_npz(
     path: str | Path,
     *,

@@ -19,6 +19,7 @@ from fluffle.worker.files.folders import (
     inside,
     of_other_format,
 )
+from fluffle.worker.files.remembered import remembered
 from fluffle.worker.files.understood import line, numbers_of, passed_over, several, shortened
 from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
 from fluffle.worker.tasks.declared import ClassOrder, check_class_order, numbered
@@ -26,6 +27,7 @@ from fluffle.worker.tasks.declared import ClassOrder, check_class_order, numbere
 _SHOWN_ENDINGS = ".png, .jpg, .jpeg, .tif, .bmp, .gif, .webp"
 
 
+@remembered
 def read_images(
     folder: str | Path,
     *,

@@ -28,6 +28,7 @@ from fluffle.worker.files.folders import (
 )
 from fluffle.worker.files.names import doubts_about, without_point_zero
 from fluffle.worker.files.partitioned import cells_in_path, partitioned_paths
+from fluffle.worker.files.remembered import remembered
 from fluffle.worker.files.sheets import ColumnRequest, NoRows, Sheet, TargetKind, same_name
 from fluffle.worker.files.understood import (
     counts_rows,
@@ -58,6 +59,7 @@ _COPIED = 3
 _FEW = 8
 
 
+@remembered
 def read_csv(
     path: str | Path,
     *,
@@ -136,6 +138,7 @@ def read_csv(
     return _read(source, wanted, read)
 
 
+@remembered
 def read_parquet(
     path: str | Path,
     *,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -79,6 +80,8 @@ def keras_task(
         # Error messages name the file of this module.
         "__module__": sys._getframe(1).f_globals.get("__name__"),
         "model": made,
+        # The run stores the text of this function as its code.
+        "make_model": staticmethod(model) if inspect.isfunction(model) else None,
         "dataset": lambda self: _prepared(self, model, train, "dataset()"),
         "test": lambda self: _prepared(self, model, test, "test()"),
         "class_weight": class_weight,

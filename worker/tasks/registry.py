@@ -30,6 +30,7 @@ from fluffle.worker.tasks import builtin
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.declared import among_sites, names_of
 from fluffle.worker.tasks.origins import tell_of
+from fluffle.worker.tasks.readings import release_in_use, rules_in_use
 from fluffle.worker.tasks.synthetic import SyntheticLr
 from fluffle.worker.tasks.task import Examples, StreamedTask, Task, examples_of
 
@@ -113,7 +114,7 @@ def prepare(name: str, progress: Progress, code: Path | None = None) -> None:
     """Fetch the data that a task needs, before the training starts. code: the folder of the
     experiment's files. Raises: UserError.
     """
-    _task_class(name, code).prepare(progress)
+    task_class(name, code).prepare(progress)
 
 
 def open_data(plan: Plan) -> Task:
@@ -155,8 +156,9 @@ def _say_which_classes(task: Task, here: Examples) -> None:
 def load_task(plan: Plan) -> Task:
     """Returns the plan's task, which all trainers of this process share. Raises: UserError."""
     with _LOCK:
-        kind = _task_class(plan.task.name, plan.code)
-        return _load(kind, plan.task, plan.partition, plan.seed, plan.code, _told[1] or plan.data)
+        kind = task_class(plan.task.name, plan.code)
+        data = _told[1] or plan.data
+        return _load(kind, plan.task, plan.partition, plan.seed, plan.code, data, rules_in_use())
 
 
 @lru_cache(maxsize=2)
@@ -167,12 +169,9 @@ def _load(
     seed: int,
     code: Path | None,
     data: Path | None,
+    rules: str,
 ) -> Task:
-    if data is not None and not data.exists() and kind not in TASKS.values():
-        raise UserError(
-            f"there is no data at {data}. If you have moved the run's data, name the new place "
-            "with --data, or with data= in fl.load"
-        )
+    """rules: only for the cache, because a task keeps the data that it has read by these rules."""
     if table.parameters and kind in TASKS.values():
         raise UserError(
             f"[task.parameters] needs a task of your own, but {table.name} comes with Fluffle"
@@ -189,10 +188,13 @@ def _load(
     file = user_code.file_of(kind)
     task.data_dir = data or (file.parent if file.exists() else Path.cwd())
     task.code_dir = code
+    if release_in_use() is not None:  # these releases did not keep the order of batches
+        task.sorts_batches = True
     return task
 
 
-def _task_class(name: str, code: Path | None = None) -> type[Task]:
+def task_class(name: str, code: Path | None = None) -> type[Task]:
+    """Returns the class of a task, without creating the task. Raises: UserError."""
     if _told[0] is not None:
         return class_in_file(_told[0])
     if (found := TASK.find(name, code)) is None:

@@ -6,6 +6,7 @@ preprocessed inputs, whereas a SavedModel takes raw inputs.
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,13 @@ def keras_model(plan: Plan, weights: Tensors, state: Tensors | None = None) -> k
     task = load_task(plan)
     with seeded(plan.seed):  # the same seed as in every trainer
         model = new_model(task)
+    return compiled(with_weights(model, plan, weights, state), task, plan)
+
+
+def with_weights(
+    model: keras.Model, plan: Plan, weights: Tensors, state: Tensors | None
+) -> keras.Model:
+    """Assign the weights to the model; returns the model. Raises: as ``keras_model``."""
     travel = None if plan.weights is None else Travel(plan.weights, model)
     if state is not None:
         own = algorithm_of(plan).personal_model(state)
@@ -60,6 +68,11 @@ def keras_model(plan: Plan, weights: Tensors, state: Tensors | None = None) -> k
     for name, variable in weights_of(model).items():
         variable.assign(weights[name])
     use_statistics(model)
+    return model
+
+
+def compiled(model: keras.Model, task: Task, plan: Plan) -> keras.Model:
+    """Compile the model as clients do; returns the model."""
     if model.compiled and has_own(model, "train_step"):  # the model has its own optimizers
         return model
     optimizer = of_keras(plan.training)
@@ -68,10 +81,11 @@ def keras_model(plan: Plan, weights: Tensors, state: Tensors | None = None) -> k
     return model
 
 
-def save(model: keras.Model, plan: Plan, path: Path) -> None:
+def save(model: keras.Model, plan: Plan, path: Path, inputs: Any = None) -> None:
     """Write the model to a ``.keras`` file, or to a folder as a TensorFlow SavedModel.
 
     The SavedModel's endpoint ``serve`` takes inputs in the form that ``Task.test`` returns.
+    inputs: their types, as in ``ExampleFacts``. Default: the task reads its test examples.
     """
     if path.suffix == ".keras":
         temporary = path.with_name(f".{path.name}.partial.keras")
@@ -81,7 +95,7 @@ def save(model: keras.Model, plan: Plan, path: Path) -> None:
     task = load_task(plan)
     archive = keras.export.ExportArchive()
     archive.track(model)
-    archive.add_endpoint("serve", _serving(model, task), [_input_of(task)])
+    archive.add_endpoint("serve", _serving(model, task), [_input_of(task, inputs)])
     archive.write_out(str(path), verbose=False)
 
 
@@ -89,8 +103,15 @@ def _serving(model: keras.Model, task: Task):  # type: ignore[no-untyped-def]
     return lambda x: model(task.preprocess(x), training=False)
 
 
-def _input_of(task: Task) -> Any:
+def _input_of(task: Task, inputs: Any) -> Any:
     import tensorflow as tf
+
+    def described(text: str) -> tf.TensorSpec:
+        dtype, bracket, shape = text.partition("[")
+        return tf.TensorSpec([None, *json.loads(bracket + shape)], dtype)
+
+    if isinstance(inputs, str | dict):  # JSON does not distinguish a list from a tuple
+        return tf.nest.map_structure(described, inputs)
 
     def spec_of(array: Leaf) -> tf.TensorSpec:
         x = tf.convert_to_tensor(array[:1])

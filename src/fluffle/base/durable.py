@@ -40,15 +40,15 @@ def make_folders(folder: Path) -> None:
         sync_folder(path.parent)
 
 
-def replace_file(path: Path, text: str, durable: bool = True) -> None:
+def replace_file(path: Path, text: str | bytes, durable: bool = True) -> None:
     """Replace the text of a file in one step. Readers see either the whole old text or the whole
     new text.
 
     durable: also guarantee this after a loss of power. Raises: OSError.
     """
     new = path.with_name(f".{path.name}.new")
-    with new.open("w", encoding="utf-8") as file:
-        file.write(text)
+    with new.open("wb") as file:
+        file.write(text.encode() if isinstance(text, str) else text)
         if durable:
             file.flush()
             sync(file.fileno())

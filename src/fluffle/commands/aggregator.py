@@ -40,6 +40,7 @@ def aggregator(
     wandb: options.WandbDir = None,
     tracker: options.Trackers = None,
     json: options.Json = False,
+    accept_changes: options.AcceptChanges = False,
 ) -> None:
     """Lead a run: collect the clients' updates, and combine them into new versions of the model.
 
@@ -69,7 +70,7 @@ def aggregator(
     from fluffle.worker.tasks.registry import check_name
 
     experiment, code = load_source(file, settings or [], os.environ)
-    run = RunContext(experiment, out, code=code)
+    run = RunContext(experiment, out, code=code, accept_changes=accept_changes)
     make_strategy(experiment, code)  # fail now if it cannot be loaded
     transforms.check(experiment.update or (), code)
     check_name(experiment.task.name)

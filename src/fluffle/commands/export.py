@@ -29,9 +29,11 @@ def export(
     """
     from fluffle.base.logs import to_stderr, written_by
     from fluffle.results import export as exports
+    from fluffle.results.model import Places
 
     if kind in ("keras", "saved_model"):
         options.use_task(task, data, 1)
+    places = Places(data=data, accept_changes=task is not None)
     with written_by(to_stderr):  # stdout contains only the path
-        path = exports.export(folder, kind, version, out, client)
+        path = exports.export(folder, kind, version, out, client, places)
     typer.echo(path)

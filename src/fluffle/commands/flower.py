@@ -22,6 +22,7 @@ def flower(
     workers: Annotated[int, typer.Option(min=0)] = 0,
     out: Path | None = None,
     json: options.Json = False,
+    accept_changes: options.AcceptChanges = False,
 ) -> None:
     """Run a Flower app without changes to its code. Each process trains one client at a time.
 
@@ -50,6 +51,7 @@ def flower(
             broker=url,
             workers=workers,
             slots=1,
+            accept_changes=accept_changes,
             progress=not json,
         )
     except Stopped as stopped:

@@ -21,6 +21,7 @@ from fluffle.config.lookup import completions
 #: The meanings of arguments and options that several commands have. A command's docstring describes
 #: its other options, and shared names that have another meaning in this command.
 _SHARED = """\
+accept_changes: Continue in --out although the code or the data have changed.
 api: Change the broker at once, through RabbitMQ's management API: https://ADMIN@HOST:15671.
 api_password_file: File with the administrator's password.
 clock: real or virtual. The virtual clock simulates time, but clients still train.
@@ -55,6 +56,7 @@ wandb: Write an offline run for Weights & Biases into this folder.
 """
 
 ExperimentFile = Annotated[Path, typer.Argument(autocompletion=completions)]
+AcceptChanges = Annotated[bool, typer.Option("--accept-changes", envvar="FLUFFLE_ACCEPT_CHANGES")]
 Settings = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE")]
 BrokerUrl = Annotated[
     str, typer.Option("--broker", envvar="FLUFFLE_BROKER", help="amqp://user:password@host/vhost")

@@ -37,6 +37,7 @@ def run(
     wandb: options.WandbDir = None,
     tracker: options.Trackers = None,
     json: options.Json = False,
+    accept_changes: options.AcceptChanges = False,
 ) -> None:
     """Run an experiment, or resume it.
 
@@ -51,18 +52,20 @@ def run(
     from fluffle.config.lookup import load_source
     from fluffle.monitor.display import Display, print_summary
     from fluffle.monitor.tracking import trackers
+    from fluffle.plugins.user_code import forget_changed
     from fluffle.results.run_folders import run_folder
     from fluffle.runner.launch import launch
     from fluffle.runner.placement import Placement
     from fluffle.worker.tasks.registry import data_at
 
+    forget_changed()
     experiment, code = load_source(file, settings or [], os.environ)
     url = options.broker_for(context, url, clock)
     followed = trackers(tensorboard, mlflow, tracker or [], wandb)
     name = experiment.experiment.name
     with run_folder(out, name) as folder, data_at(data), Display(name, quiet=json) as display:
         summary = launch(
-            RunContext(experiment, folder, code=code, clock=clock),
+            RunContext(experiment, folder, code=code, clock=clock, accept_changes=accept_changes),
             display,
             Placement(url, federation, connect_timeout, workers, slots),
             initial=initial,

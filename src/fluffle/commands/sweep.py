@@ -59,6 +59,7 @@ def sweep(
     target: Target = None,
     data: options.Data = None,
     json: options.OneObject = False,
+    accept_changes: options.AcceptChanges = False,
 ) -> None:
     """Run an experiment with many settings and seeds. Finished runs are not repeated.
 
@@ -114,6 +115,7 @@ def sweep(
             code=code,
             data=data,
             target=target,
+            accept_changes=accept_changes,
         )
     except SweepStopped as stopped:
         again = to_paste(*command_words(context, without="out"), "--out", stopped.sweep.folder)

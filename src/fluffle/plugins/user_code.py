@@ -136,11 +136,42 @@ def forget_changed() -> None:
     If a process makes several runs, call this function only between them, because a whole run must
     use the same code.
     """
-    for path, stamp in _stamps.items():
-        if not path.is_file() or path.stat().st_mtime_ns != stamp:
-            load_module.cache_clear()
-            _stamps.clear()
-            return
+    changed = {path for path in _stamps if _stamp(path) != _stamps[path]}
+    if not changed:
+        return
+    # A module may have imported a changed module, so all of them are imported again.
+    imported = _imported_modules()
+    if not changed.isdisjoint(imported.values()):
+        for name in imported:
+            del sys.modules[name]
+    load_module.cache_clear()
+    bytes_of.cache_clear()
+    _stamps.clear()
+
+
+def _stamp(path: Path) -> int | None:
+    return path.stat().st_mtime_ns if path.is_file() else None
+
+
+def _imported_modules() -> dict[str, Path]:
+    """Returns the file of each local module that a user's file has imported, by module name."""
+    files = {str(path): path for path in _stamps}
+    stems = {path.parent.name if path.stem == "__init__" else path.stem for path in _stamps}
+    modules = {}
+    for name in [name for name in sys.modules if name.rpartition(".")[2] in stems]:
+        file = os.path.realpath(getattr(sys.modules[name], "__file__", None) or name)
+        if file in files:
+            modules[name] = files[file]
+    return modules
+
+
+@cache
+def bytes_of(path: Path) -> bytes:
+    """Returns a user's file as this process uses it, even if the file is edited later. Raises:
+    OSError.
+    """
+    _stamps.setdefault(path, path.stat().st_mtime_ns)
+    return path.read_bytes()
 
 
 @cache
@@ -148,7 +179,7 @@ def load_module(path: Path) -> ModuleType:
     """Execute the file at ``path`` once. Returns the file's module. Raises: UserError."""
     if not path.is_file():
         raise UserError(f"there is no file {path}")
-    _stamps[path] = path.stat().st_mtime_ns
+    _stamps.setdefault(path, path.stat().st_mtime_ns)
     known = os.environ.get(_FILES, "").split(os.pathsep)
     if str(path) not in known:
         os.environ[_FILES] = os.pathsep.join([*filter(None, known), str(path)])

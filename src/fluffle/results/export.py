@@ -1,7 +1,8 @@
 """Exports: writes a run's results for other programs.
 
 To export metrics, or weights as NumPy arrays, only the run folder is needed. To export a Keras
-model, TensorFlow and the task are needed, too.
+model, TensorFlow is needed, too. If the names of the columns or classes are known, they are written
+beside the model: ``model.names.json``.
 """
 
 from __future__ import annotations
@@ -10,24 +11,31 @@ import json
 import logging
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import numpy as np
 
 from fluffle.aggregator.ledger.history import history
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.record import data_of
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.outputs import may_replace, trying_to
 from fluffle.base.rows import as_csv
+from fluffle.results.model import Places, last_stage, plan_of_run, run_model, task_of
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.provenance import ExampleFacts
 from fluffle.schemas.tensors import dtype_name, model_groups
 from fluffle.worker.services.client_state import STATES, ClientStates
+
+if TYPE_CHECKING:
+    import keras
+
+    from fluffle.worker.tasks.task import Task
 
 _log = logging.getLogger(__name__)
 
@@ -55,14 +63,13 @@ def export(
     version: str,
     out: Path | None,
     client: str | None = None,
-    code: Path | None = None,
+    places: Places = Places(),  # noqa: B008 frozen
 ) -> Path:
     """Write the model of a version, or the metrics of all versions, to a file or folder. Returns
     the path of this file or folder. Raises: UserError.
 
     kind: a ``Format``; version: "last", "best" or a number. client: add the weights that this
-    client keeps, if clients keep weights. code: the folder of the experiment's files. Default:
-    ``FLUFFLE_TASK``.
+    client keeps, if clients keep weights.
     """
     if kind not in get_args(Format):
         raise UserError(f"--format {kind}: choose {', '.join(get_args(Format))}")
@@ -89,12 +96,16 @@ def export(
             if kind == "npz":
                 write = partial(_write_npz, weights=weights, state=state)
             else:
-                write = partial(_write_model, kind=kind, weights=weights, state=state, code=code)
+                write = partial(
+                    _write_model, kind=kind, weights=weights, state=state, places=places
+                )
     if out is not None:
         may_replace(out, [_SUFFIX.get(kind, f".{kind}")], "--out")
     with trying_to(f"write {path}"):
         path.parent.mkdir(parents=True, exist_ok=True)
         write(path)
+        if not metrics:
+            _write_names(folder, path)
     return path
 
 
@@ -132,20 +143,32 @@ def save_models(folder: Path, code: Path | None = None) -> None:
     """At the end of a run, save the last version as ``model.keras`` and the best as ``best.keras``.
     The files of an ArrayTask end in ``.npz``. If saving fails, only log the reason.
 
-    code: as in ``export``.
+    code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
     from fluffle.worker.tasks.arrays import ArrayTask
-    from fluffle.worker.tasks.registry import load_task
+    from fluffle.worker.tasks.registry import load_task, trying
 
-    with opened(folder) as ledger:
-        last, best, experiment = ledger.latest_version(), ledger.best(), ledger.experiment
     try:
-        arrays = isinstance(load_task(Plan.of(experiment, "delta", code=code)), ArrayTask)
-        model = export(folder, "npz" if arrays else "keras", "last", None, code=code)
-        if best is not None and best[0] == last:
-            shutil.copyfile(model, folder / f"best{model.suffix}")
+        with opened(folder) as ledger:
+            plan = Plan.of(ledger.experiment, "delta", code=code)
+            last = read_weights(ledger, "last")
+            best = None if ledger.best() is None else read_weights(ledger, "best")
+        task = load_task(plan)
+        suffix = ".npz" if isinstance(task, ArrayTask) else ".keras"
+
+        def write(path: Path, weights: Weights) -> None:
+            if isinstance(task, ArrayTask):
+                _write_npz(path, weights, None)
+            else:
+                trying(task, lambda: _write_from_task(path, weights, plan))
+
+        last_file, best_file = folder / f"model{suffix}", folder / f"best{suffix}"
+        write(last_file, last)
+        _write_names(folder, last_file)
+        if best is not None and best.version == last.version:
+            shutil.copyfile(last_file, best_file)
         elif best is not None:
-            export(folder, "npz" if arrays else "keras", "best", None, code=code)
+            write(best_file, best)
     except (UserError, OSError) as error:
         _log.warning("The model was not saved as a Keras file: %s", error)
 
@@ -201,8 +224,26 @@ def _write_npz(path: Path, weights: Weights, state: Tensors | None) -> None:
         np.savez(file, **arrays)
 
 
+def _write_names(folder: Path, model: Path) -> None:
+    """Write the names of a model's columns and classes beside it, if the run knows any."""
+    facts = last_stage(folder).data.of_model
+    if facts is not None and (facts.columns or facts.classes):
+        names = facts.model_dump(include={"columns", "classes", "units"})
+        text = json.dumps(names, indent=1, ensure_ascii=False) + "\n"
+        model.with_suffix(".names.json").write_text(text, encoding="utf-8", errors="replace")
+
+
+def _write_from_task(path: Path, weights: Weights, plan: Plan) -> None:
+    """Write a Keras file with the task that this process has trained."""
+    from fluffle.worker.training.saving import keras_model, save
+
+    model = keras_model(plan, weights.tensors)
+    save(model, plan, path)
+    _write_confusion(model, plan, weights)
+
+
 def _write_model(
-    path: Path, kind: str, weights: Weights, state: Tensors | None, code: Path | None
+    path: Path, kind: str, weights: Weights, state: Tensors | None, places: Places
 ) -> None:
     if kind == "keras" and path.suffix != ".keras":
         raise UserError(f"--out {path}: the name of a Keras file must end in .keras")
@@ -210,20 +251,40 @@ def _write_model(
 
     configure(1, weights.experiment.training.engine)
     from fluffle.worker.tasks.arrays import ArrayTask
-    from fluffle.worker.tasks.registry import load_task, trying
+    from fluffle.worker.tasks.registry import trying
 
-    plan = Plan.of(weights.experiment, "delta", code=code, data=data_of(weights.folder))
-    if isinstance(task := load_task(plan), ArrayTask):
-        task.model()  # raises the error that there is no Keras model
+    with plan_of_run(weights.folder, places) as plan:
+        task = task_of(plan)
+        if isinstance(task, ArrayTask):
+            task.model()  # raises the error that there is no Keras model
+        from fluffle.worker.training.saving import save
+
+        model = run_model(weights.folder, plan, places, weights.tensors, state)
+        facts = last_stage(weights.folder).data.parts.get("test()")
+        write = partial(save, model, plan, path, facts and facts.inputs)
+        if task is None:
+            write()
+            return
+        trying(task, write)
+        if state is None and _has_test_examples(task, facts):
+            trying(task, lambda: _write_confusion(model, plan, weights))
+
+
+def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
+    """Returns whether the task can read test examples, and whether they are those of the run."""
+    from fluffle.worker.tasks.facts import facts_of
+    from fluffle.worker.tasks.task import examples_of
+
+    with suppress(Exception):  # a model is exported without its data, too
+        fingerprint = facts_of(*examples_of(task, "test")).fingerprint
+        return facts is None or facts.fingerprint == fingerprint
+    return False
+
+
+def _write_confusion(model: keras.Model, plan: Plan, weights: Weights) -> None:
     from fluffle.worker.training.confusion import confusion
-    from fluffle.worker.training.saving import keras_model, save
 
-    def make() -> None:
-        model = keras_model(plan, weights.tensors, state)
-        save(model, plan, path)
-        counts = confusion(model, plan)
-        if counts is not None and state is None and weights.version == weights.last:
-            said = {"version": weights.version, "counts": counts.tolist()}
-            (weights.folder / CONFUSION).write_text(json.dumps(said) + "\n")
-
-    trying(task, make)
+    counts = confusion(model, plan) if weights.version == weights.last else None
+    if counts is not None:
+        matrix = {"version": weights.version, "counts": counts.tolist()}
+        (weights.folder / CONFUSION).write_text(json.dumps(matrix) + "\n")

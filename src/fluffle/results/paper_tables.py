@@ -17,6 +17,7 @@ from fluffle.base.durations import seconds_unit
 from fluffle.base.rows import Row, columns
 from fluffle.base.sizes import bytes_unit
 from fluffle.config.differences import shown
+from fluffle.results.variants import CODE_HASH, DATA_HASH
 from fluffle.schemas import UserError
 
 #: The column with the names of settings, if the user gave any.
@@ -74,7 +75,8 @@ def chosen(rows: Sequence[Row], wanted: Sequence[str], settings: Sequence[str]) 
         metrics = _RESULTS if has_accuracy else ("loss", "time_s")
         costs = [n for n in _COSTS if n in there and (n != "reached" or not _all_reached(rows))]
         wanted = [n for n in (metrics[:1] if costs else metrics) if n in there] + costs
-    first = [*([NAME] if NAME in there else settings), *(["seed"] if "seed" in there else [])]
+    identifying = [name for name in (NAME, CODE_HASH, DATA_HASH) if name in there]
+    first = [*(identifying if NAME in there else settings), *(["seed"] if "seed" in there else [])]
     if any(name in (*settings, "run", "seed") for name in wanted):
         first = []
     return [*first, *wanted]

@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, Any
 from fluffle.aggregator import verify as checks
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.history import history
-from fluffle.aggregator.ledger.record import data_of
 from fluffle.aggregator.ledger.summary import kept_summary, summarise
 from fluffle.aggregator.ledger.view import Facts, facts, opened
-from fluffle.plugins.registry import usual_code
 from fluffle.results.frames import frame, update_rows
-from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.results.model import Places, is_of_arrays, last_stage, plan_of_run, run_model
+from fluffle.schemas import Experiment, Tensors, UserError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -50,12 +49,18 @@ class Run:
     """
 
     def __init__(
-        self, folder: str | Path, *, code: str | Path | None = None, data: str | Path | None = None
+        self,
+        folder: str | Path,
+        *,
+        code: str | Path | None = None,
+        data: str | Path | None = None,
+        accept_changes: bool = False,
     ) -> None:
         """The arguments are those of ``fl.load``. Raises: UserError if the folder has no run."""
         self.folder = Path(folder)
         self.code = None if code is None else Path(code)
         self._data = None if data is None else Path(data).resolve()
+        self._accept_changes = accept_changes
         with opened(self.folder) as ledger:
             self._meta = ledger.meta
         if "experiment" not in self._meta:
@@ -120,6 +125,18 @@ class Run:
 
     # ---- its model
 
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The names of the model's input columns, in order. Empty if the run did not store any."""
+        facts = last_stage(self.folder).data.of_model
+        return () if facts is None else facts.columns
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The names of the model's classes, in order. Empty if the run did not store any."""
+        facts = last_stage(self.folder).data.of_model
+        return () if facts is None else facts.classes
+
     def weights(self, version: int | str = "last") -> Tensors:
         """Returns a version's arrays as a dict by name. version: "last", "best" or a number.
 
@@ -142,18 +159,14 @@ class Run:
     def model_of(self, version: int | str) -> Any:
         """Returns the model of a version ("last", "best" or a number), like ``model``."""
         from fluffle.worker.engines.runtime import configure
-        from fluffle.worker.tasks.arrays import ArrayTask
-        from fluffle.worker.tasks.registry import load_task, trying
 
         configure(os.cpu_count() or 1)
-        code, data = self.code or usual_code(), self._data or data_of(self.folder)
-        plan = Plan.of(self.experiment, "delta", code=code, data=data)
-        tensors, task = self.weights(version), load_task(plan)
-        if isinstance(task, ArrayTask):
-            return {name.partition("/")[2]: array for name, array in tensors.items()}
-        from fluffle.worker.training.saving import keras_model
-
-        return trying(task, lambda: keras_model(plan, tensors))
+        tensors = self.weights(version)
+        places = Places(self.code, self._data, self._accept_changes)
+        with plan_of_run(self.folder, places) as plan:
+            if is_of_arrays(plan):
+                return {name.partition("/")[2]: array for name, array in tensors.items()}
+            return run_model(self.folder, plan, places, tensors)
 
     # ---- what it looks like
 

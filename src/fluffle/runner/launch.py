@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from fluffle.base.logs import as_python_warnings
 from fluffle.results.heatmap import describe
 from fluffle.runner.placement import Placement
-from fluffle.schemas import Tensors, transforms
+from fluffle.schemas import Plan, Tensors, transforms
 
 if TYPE_CHECKING:
     from fluffle.aggregator.run_context import RunContext
@@ -41,8 +41,30 @@ def launch(
     initial: the weights of version 0, or the file with them. trackers: the tools that receive the
     run's metrics. shared: see ``run_here``.
     """
+    from fluffle.results.model import last_stage
+    from fluffle.worker.tasks.readings import reading_as
+    from fluffle.worker.tasks.registry import given_data, use
+
+    use()
+    earlier = last_stage(run.folder).data
+    with reading_as(earlier, run.experiment.task.name, given_data() or run.code):
+        return _launch(
+            replace(run, description=earlier), display, placement, initial, trackers, shared
+        )
+
+
+def _launch(
+    run: RunContext,
+    display: Display,
+    placement: Placement,
+    initial: Path | Tensors | None,
+    trackers: Sequence[Tracker],
+    shared: Trainers | None,
+) -> dict[str, Any]:
+    from fluffle.aggregator.ledger.provenance import named_classes
     from fluffle.aggregator.strategies.registry import make_strategy
     from fluffle.aggregator.strategies.stability import warn_if_unstable
+    from fluffle.plugins.code_files import files_of
     from fluffle.results.run_folders import check_folder
     from fluffle.runner.choose_engine import keeping_state, resolved
     from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
@@ -50,14 +72,14 @@ def launch(
     from fluffle.worker.checks.dry_run import check
     from fluffle.worker.engines.registry import engine_of
     from fluffle.worker.engines.runtime import configure, release_memory
-    from fluffle.worker.tasks.registry import given_data, prepare, use
+    from fluffle.worker.tasks.registry import given_data, prepare
     from fluffle.worker.training.algorithms.registry import check as check_algorithm
 
     experiment, folder, code = run.experiment, run.folder, run.code
+    files_of(named_classes(experiment), code)  # as they are now, because they are loaded now
     placement.check(experiment, run.clock)
     make_strategy(experiment, code)  # fail now if it cannot be loaded
     check_folder(folder)
-    use()
     experiment = resolved(experiment, folder, code)
     placement = placement.with_slots(experiment, run.clock)
     configure(placement.slots, experiment.training.engine)  # before code that may import the engine
@@ -75,10 +97,28 @@ def launch(
     with as_python_warnings():
         check(experiment, code)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
-    run = replace(run, experiment=experiment, code=code, data=given_data())
+    run = _described(replace(run, experiment=experiment, code=code, data=given_data()))
     if initial is not None:
         if not isinstance(initial, Mapping):
             initial = initial_weights(initial, experiment, code)
         run = replace(run, initial=fitted(initial, experiment, code))
         check_began_with(run)
     return run_here(run, display, placement, trackers, shared)
+
+
+def _described(run: RunContext) -> RunContext:
+    """Returns the run with the description of a user's data, and the layers of the user's model."""
+    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.tasks.description import describe as describe_data
+    from fluffle.worker.tasks.registry import TASKS, load_task, trying
+
+    plan = Plan.of(run.experiment, "delta", code=run.code)
+    task = load_task(plan)
+    if type(task) in TASKS.values():
+        return run
+    run = replace(run, description=trying(task, lambda: describe_data(task, run.description)))
+    if isinstance(task, ArrayTask):
+        return run
+    from fluffle.worker.training.architecture import architecture_of
+
+    return replace(run, architecture=trying(task, lambda: architecture_of(plan)))

@@ -25,7 +25,7 @@ from itertools import count, zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fluffle.aggregator.ledger import record
+from fluffle.aggregator.ledger import provenance, record
 from fluffle.aggregator.ledger.archive import UPDATES, Place, read_kept
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.disk import cannot_write
@@ -35,7 +35,6 @@ from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.ledger.weights import WEIGHTS
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
-from fluffle.aggregator.strategies.custom import CODE
 from fluffle.schemas import (
     ClientUpdate,
     DecodeError,
@@ -59,7 +58,7 @@ EVENTS = "events.jsonl"
 #: The parts of a run folder that are moved into the subfolder. The ledger is moved last. So if the
 #: moving is interrupted, the next start finds the ledger, and moves the remaining parts.
 _RUN = (
-    *(UPDATES, WEIGHTS, CODE, *record.FILES, SUMMARY, EVENTS, SEAL),
+    *(UPDATES, WEIGHTS, *provenance.FILES, *record.FILES, SUMMARY, EVENTS, SEAL),
     *(f"{LEDGER}-shm", f"{LEDGER}-wal", LEDGER),
 )
 #: The subfolder has this name until it contains all parts of the run.
@@ -119,24 +118,27 @@ def start_over(run: RunContext) -> RunContext:
     """If the folder has an unfinished run, move its files aside, so that the run can begin
     again. Returns ``run``, but with the experiment of the unfinished run.
 
-    Raises: UserError if the original weights or code are missing.
+    Raises: UserError if the original weights are missing, or if code or data have changed.
     """
     folder = run.folder
     if not (folder / LEDGER).exists():
         return run
     with blamed(folder), closing(Ledger(folder)) as ledger:
         run = replace(run, experiment=ledger.as_begun(run.experiment))
+        has_changes = ledger.check_continues(run)
         unfinished = ledger.open_run(run.experiment, "", 0, "virtual", run.code)
         version = ledger.latest_version()
         if unfinished and ledger.began_with_file() and run.initial is None:
             raise UserError(
                 f"The run in {folder} was started with --initial FILE. Pass the same file again."
             )
-        why = why_not(run.experiment)
+        why = "its code or data have changed" if has_changes else why_not(run.experiment)
         known = ledger.trainings() if why is None else []
     if not unfinished:
         return run
     try:
+        for part in _parts(folder) if has_changes else ():
+            (part / INDEX).write_text("[]", encoding="utf-8")  # trained before the change
         taken = set_aside(folder, known)
     except OSError as error:
         raise cannot_write(folder, error) from error

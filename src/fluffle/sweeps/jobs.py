@@ -30,7 +30,8 @@ from typing import Any
 
 from filelock import FileLock, Timeout
 
-from fluffle.aggregator.strategies.custom import changed_code
+from fluffle.aggregator.ledger.provenance import code_change
+from fluffle.aggregator.ledger.view import recorded
 from fluffle.base import logs
 from fluffle.base.signals import Process, end, end_with, start, stopping, tell_to_stop
 from fluffle.schemas import UserError
@@ -43,6 +44,8 @@ _log = logging.getLogger(__name__)
 _REFRESH_S = 0.3
 #: The error message of a process begins with this text.
 _SAID = "fluffle: "
+#: The environment variable that passes ``accept_changes`` on to worker processes.
+_ACCEPT = "FLUFFLE_ACCEPT_CHANGES"
 #: The time in which a worker process must stop, in seconds.
 _LEAVE_S = 30.0
 
@@ -54,6 +57,7 @@ def work(
     on_end: Callable[[Cell, str], None] = lambda cell, how: None,
     decided: Callable[[], None] = lambda: None,
     until: float = math.inf,
+    accept_changes: bool = False,
 ) -> bool:
     """Do the remaining runs of a sweep in this process; returns whether Ctrl-C interrupted it.
 
@@ -62,9 +66,10 @@ def work(
     on_end: a function that is called for each run that ends in this process.
     decided: a function that is called when a rung of a halving is complete.
     until: the Unix time after which no run starts.
+    accept_changes: whether a run may continue although its code or its data have changed.
     Raises: UserError if successive halving cannot rank the settings.
     """
-    worker = _Worker(folder, plan, slots, on_end, until)
+    worker = _Worker(folder, plan, slots, on_end, until, accept_changes)
     ladder = plan.ladder(folder)
     if ladder is None:
         worker.work(plan.cells)
@@ -82,6 +87,7 @@ class _Worker:
     slots: int
     on_end: Callable[[Cell, str], None]
     until: float
+    accept_changes: bool
     #: Whether Ctrl-C stopped the work.
     stopped: bool = False
     #: Whether a run has already logged advice about its model. The advice is the same for all runs.
@@ -144,7 +150,13 @@ class _Worker:
             ):
                 code, clock = cell.resolved.code, self.plan.clock
                 folder = self.folder / cell.folder
-                run = RunContext(cell.resolved.experiment, folder, code=code, clock=clock)
+                run = RunContext(
+                    cell.resolved.experiment,
+                    folder,
+                    code=code,
+                    clock=clock,
+                    accept_changes=self.accept_changes,
+                )
                 return launch(run, display, Placement(slots=self.slots), shared=self._shared)
         except UserError as error:
             return {"status": "failed", "detail": str(error)}
@@ -153,19 +165,24 @@ class _Worker:
 def try_again(folder: Path, plan: SweepPlan) -> None:
     """Let failed runs start again, because the user may have corrected the cause.
 
-    If the user changed code that affects the run's decisions, the run starts from the beginning.
+    If the user changed the run's code, the run starts from the beginning.
     """
     if ladder := plan.ladder(folder):
         ladder.forget_failed()
     for cell in plan.cells:
-        place, made = folder / cell.folder, cell.resolved
-        if has_failed(place) and changed_code(made.experiment, made.code, place):
+        place = folder / cell.folder
+        experiment, code = cell.resolved.experiment, cell.resolved.code
+        if has_failed(place) and code_change(place, recorded(place), experiment, code):
             shutil.rmtree(place)
         (place / FAILED).unlink(missing_ok=True)
 
 
 def work_in_processes(
-    folder: Path, jobs: int, shown: Callable[[], None], until: float = math.inf
+    folder: Path,
+    jobs: int,
+    shown: Callable[[], None],
+    until: float = math.inf,
+    accept_changes: bool = False,
 ) -> bool:
     """Work on the sweep in several processes. Returns whether Ctrl-C interrupted it.
 
@@ -175,6 +192,7 @@ def work_in_processes(
     Raises: UserError if a process ends unexpectedly.
     """
     environment = {"FLUFFLE_SWEEP_PARENT": str(os.getpid())}
+    environment[_ACCEPT] = "1" if accept_changes else ""
     place = folder / "logs"
     place.mkdir(exist_ok=True)
     processes: list[Process] = []
@@ -239,6 +257,7 @@ def main() -> None:
                 1,
                 on_end=lambda cell, how: print(json.dumps([cell.folder, how]), flush=True),
                 until=until,
+                accept_changes=os.environ.get(_ACCEPT) == "1",
             )
         except UserError as error:
             print(f"{_SAID}{error}", file=sys.stderr)

@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from fluffle.aggregator.ledger.disk import make_folder
+from fluffle.aggregator.ledger.provenance import ACCEPT, code_change
 from fluffle.aggregator.ledger.same_run import aggregation_as_begun, difference_of
-from fluffle.aggregator.strategies.custom import check_code
+from fluffle.aggregator.ledger.view import recorded
 from fluffle.base.durable import replace_file
 from fluffle.config.experiment_file import full_name
 from fluffle.config.sources import ExperimentSource, Source, _plain, document_of, resolve
@@ -162,11 +163,12 @@ def make_plan(
     return SweepPlan(tuple(cells), clock, keys, halving, make)
 
 
-def save_plan(plan: SweepPlan, folder: Path) -> SweepPlan:
+def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> SweepPlan:
     """Store the plan in the sweep's folder. Returns the plan with the folders of known runs.
 
     The runs of this experiment's earlier plan are kept, even if their settings have new names.
-    Raises: UserError if the folder belongs to another experiment or is not a sweep's folder.
+    Raises: UserError if the folder belongs to another experiment or is not a sweep's folder, or
+    if the code has changed and the user does not accept changes.
     """
     known: tuple[Cell, ...] = ()
     if (folder / PLAN).exists():
@@ -194,9 +196,14 @@ def save_plan(plan: SweepPlan, folder: Path) -> SweepPlan:
         given = runs[cell.folder].resolved
         if what := difference_of(cell.resolved.experiment, given.experiment):
             raise _another(folder, f"{what} differs")
-        if not has_failed(folder / cell.folder):  # a failed run may start from the beginning
-            # runs with different code are not comparable
-            check_code(given.experiment, given.code, folder / cell.folder)
+        place = folder / cell.folder
+        if accept_changes or has_failed(place):  # a failed run may start from the beginning
+            continue
+        if change := code_change(place, recorded(place), given.experiment, given.code):
+            raise UserError(
+                f"{change}, or choose another folder. To continue with the change, add {ACCEPT}. "
+                "Tables then have a row for each version of the code."
+            )
     if plan.halving is not None:
         _check_seeds([*runs.values()], folder)
     halving = {} if plan.halving is None else {"halving": asdict(plan.halving)}

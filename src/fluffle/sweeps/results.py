@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,6 +29,7 @@ from fluffle.results import paper_tables
 from fluffle.results.heatmap import describe
 from fluffle.results.paper_tables import NAME
 from fluffle.results.report.names import check_names, names_of
+from fluffle.results.variants import CODE_HASH, DATA_HASH, variants_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.devices import DevicesTable
 from fluffle.sweeps.plan import is_sweep, label_of, load_plan
@@ -48,6 +49,11 @@ SUFFIXES = {
 _COUNTS = ("versions", "updates_counted", "dropouts", "failures", "bytes_up", "bytes_down")
 #: Columns that identify a run. Tables over several seeds have no mean of these columns.
 _NAMES = ("run", "status", "seed")
+#: All further columns that are neither settings nor metrics.
+_OTHERS = (
+    *(NAME, CODE_HASH, DATA_HASH, "seeds", "rejected", "time_s", "stopped_at"),
+    *("reached", "target_updates", "target_time_s", "target_bytes"),
+)
 
 
 def run_folders(folders: Sequence[Path]) -> list[Path]:
@@ -83,11 +89,14 @@ def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
     experiments = [experiment for experiment, _ in read]
     named = {n for e in experiments for n in not_defaults(e)} - {"experiment.seed"}
     differ = {n: v for n, v in differences(experiments).items() if n in named}
+    variants = variants_in(read)
+    taken = {name for _, result in read for name in result}
     rows = []
     for index, (experiment, result) in enumerate(read):
         row: Row = {"run": result.pop("run")}
         row |= {NAME: names.get(Path(row["run"]))} if names else {}
-        row |= {_short(name, differ): values[index] for name, values in differ.items()}
+        row |= {_short(name, differ, taken): values[index] for name, values in differ.items()}
+        row |= variants[Path(row["run"])]
         rows.append(row | {"seed": experiment.experiment.seed} | result)
     return rows
 
@@ -96,6 +105,13 @@ def results_of(places: Sequence[Path], target: float | None) -> list[tuple[Exper
     """Returns the experiment and the results of each run, as for ``rows_of``. Raises: UserError."""
     check_target(target)
     return of_each(places, lambda folder: _read(folder, target))
+
+
+def variants_in(
+    read: Sequence[tuple[Experiment, Row]], warn: bool = True
+) -> dict[Path, dict[str, str]]:
+    """Returns ``variants_of`` for the result of ``results_of``."""
+    return variants_of({Path(result["run"]): experiment for experiment, result in read}, warn)
 
 
 def check_target(target: float | None) -> None:
@@ -269,12 +285,27 @@ def _read(folder: Path, target: float | None) -> tuple[Experiment, Row]:
         spent = {} if target is None else _at(ledger, target)
         experiment = ledger.experiment
     result: Row = {"run": str(folder), "status": summary["status"]}
-    result |= summary["metrics"]
+    result |= _beside_own_columns(summary["metrics"])
     result |= {f"client_{name}": v for name, v in (summary["by_client"] or {}).items()}
     result |= {name: summary[name] for name in _COUNTS}
     result["rejected"] = sum(summary["updates_rejected"].values())
     result["time_s"] = summary["wall_s"]
     return experiment, result | spent
+
+
+def _beside_own_columns(metrics: Row) -> Row:
+    """Returns the metrics. A name that a table needs for something else gets the prefix
+    ``metric_``, as in a run's history.
+    """
+    taken = {*_NAMES, *_COUNTS, *_OTHERS}
+    taken |= {f"{name}_std" for name in (*taken, *metrics)}
+    renamed = {}
+    for name, value in metrics.items():
+        column = name
+        while column in taken or (column != name and column in metrics):
+            column = f"metric_{column}"
+        renamed[column] = value
+    return renamed
 
 
 def _at(ledger: LedgerReader, target: float) -> Row:
@@ -307,11 +338,11 @@ def _has_version(folder: Path) -> bool:
         return True  # it has a damaged run, which the next reader reports
 
 
-def _short(name: str, names: Mapping[str, Any]) -> str:
+def _short(name: str, names: Mapping[str, Any], taken: Collection[str]) -> str:
     """Returns a setting's key, with its table only if another key or column has the same name."""
     key = name.rpartition(".")[2]
     alone = sum(other.rpartition(".")[2] == key for other in names) == 1
-    return key if alone and key not in (*_NAMES, *_COUNTS, "name", "kind") else name
+    return key if alone and key not in (*taken, *_NAMES, *_OTHERS, "name", "kind") else name
 
 
 def _write_parquet(rows: Sequence[Row], path: Path) -> None:

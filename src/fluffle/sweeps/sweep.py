@@ -57,6 +57,8 @@ class Sweep:
         """data: as for ``fl.load``. Raises: UserError if the folder does not contain a sweep."""
         self.folder, self._data = Path(folder), data
         self.plan: SweepPlan = load_plan(self.folder)
+        #: Whether the user knows already if the runs have different code or data.
+        self._has_warned = False
 
     @property
     def runs(self) -> list[Run]:
@@ -95,10 +97,14 @@ class Sweep:
         settings = self._settings({"seed", *(name for _, result in read for name in result)})
         ladder = self.plan.ladder(self.folder)
         stopped = ladder.stopped_at() if ladder else {}
+        variants = results.variants_in(read, warn=not self._has_warned)
+        self._has_warned = True
         rows = []
         for experiment, result in read:
-            name = Path(result.pop("run")).name
-            row = {"run": name, **settings[name], "seed": experiment.experiment.seed, **result}
+            folder = Path(result.pop("run"))
+            name = folder.name
+            row = {"run": name, **settings[name], **variants[folder]}
+            row |= {"seed": experiment.experiment.seed, **result}
             rows.append(row | ({"stopped_at": stopped.get(name)} if ladder else {}))
         return rows
 
@@ -205,6 +211,7 @@ def sweep(
     data: str | Path | None = None,
     target: float | None = None,
     progress: bool = True,
+    accept_changes: bool = False,
     **overrides: Any,
 ) -> Sweep:
     """Run all settings of a grid with every seed. Finished runs are not repeated.
@@ -227,6 +234,8 @@ def sweep(
     clock: "virtual" or "real". Under the virtual clock, a run's results do not depend on other
         runs at the same time.
     target: an accuracy. The tables in the folder then show the cost of reaching this accuracy.
+    accept_changes: continue the sweep in ``out`` although its code or its data have changed.
+        Tables and figures then keep the earlier and the later runs apart.
 
     Raises: UserError before the first run if a combination is not valid; SweepStopped (a
     KeyboardInterrupt) after Ctrl-C. If a run fails, it is listed in ``failed``, and the other runs
@@ -254,7 +263,7 @@ def sweep(
         )
     name = plan.cells[0].resolved.experiment.experiment.name
     folder = Path(out) if out else new_folder(f"sweep-{name}")
-    plan = save_plan(plan, folder)
+    plan = save_plan(plan, folder, accept_changes)
     try_again(folder, plan)
     made = Sweep(folder, data=data and Path(data).resolve())
     until = math.inf if seconds is None else time.time() + seconds
@@ -266,9 +275,11 @@ def sweep(
         look_now = partial(display.look, now=True)  # shows which settings continue
         try:
             if jobs > 1:
-                stopped = work_in_processes(folder, jobs, display.look, until)
+                stopped = work_in_processes(folder, jobs, display.look, until, accept_changes)
             else:
-                stopped = work(folder, made.plan, slots, display.show_end, look_now, until)
+                stopped = work(
+                    folder, made.plan, slots, display.show_end, look_now, until, accept_changes
+                )
         except KeyboardInterrupt:
             stopped = True
     made.write_tables(target)

@@ -25,6 +25,7 @@ from fluffle.base.rows import columns
 from fluffle.monitor.decline import decline_warning
 from fluffle.results.export import CONFUSION
 from fluffle.results.report.names import names_of
+from fluffle.results.variants import variants_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
 
@@ -155,6 +156,8 @@ class RunData:
     name: str = ""
     #: A warning if the last version is much worse than the best one.
     warning: str | None = None
+    #: The hash of the code or the data, if other runs of the report differ in it; otherwise empty.
+    variant: str = ""
 
     @property
     def clock(self) -> str:
@@ -166,9 +169,18 @@ def read_runs(folders: Sequence[Path]) -> list[RunData]:
     """Read the runs in these folders, except for damaged ones (``of_each``). Raises: UserError."""
     labels = dict(zip(folders, _labels(folders), strict=True))
     names = names_of(folders)
-    return of_each(
+    runs = of_each(
         folders,
         lambda folder: replace(read_run(folder, labels[folder]), name=names.get(folder, "")),
+    )
+    variants = variants_of({run.folder: run.experiment for run in runs})
+    return [replace(run, variant=_described(variants[run.folder])) for run in runs]
+
+
+def _described(variant: Mapping[str, str]) -> str:
+    """Returns a text such as ``code 1a2b3c4d``."""
+    return ", ".join(
+        f"{key.removesuffix('_hash')} {value}" for key, value in variant.items() if value
     )
 
 

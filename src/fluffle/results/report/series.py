@@ -123,7 +123,7 @@ def _but_seed(run: RunData) -> str:
         del document["experiment"][key]
     # Settings that may change when a run resumes do not affect its results.
     document.pop("cost", None)
-    return json.dumps([document, run.virtual], sort_keys=True)
+    return json.dumps([document, run.virtual, run.variant], sort_keys=True)
 
 
 def _labels(firsts: Sequence[RunData]) -> list[str]:
@@ -140,6 +140,8 @@ def _labels(firsts: Sequence[RunData]) -> list[str]:
                 key = name.rpartition(".")[2]
                 key = name if short[key] > 1 else key
                 words.append(f"{'' if name in _BARE else f'{key} '}{found[name][index]}")
+        if run.variant:
+            words.append(run.variant)
         labels.append(", ".join(words) or run.experiment.experiment.name)
     if len(set(labels)) < len(labels):  # the runs differ only in a default, or in their length
         labels = [f"{label} ({run.label})" for label, run in zip(labels, firsts, strict=True)]

@@ -1,0 +1,201 @@
+"""Stores what a run is made of, and refuses to continue the run with other code or data.
+
+    provenance.json        a list of stages: the hashes of the code, and a description of the data
+    code/                  a copy of the user's files
+    code/.earlier/1/       the files of the first stage that a later stage has replaced
+    architecture.json      the layers of the Keras model, to build it without the data
+
+Releases 0.1.0 and 0.2.0 stored only the files of strategies, selections and triggers. For their
+runs, the first stage follows from these files and from ``environment.json``.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from fluffle.aggregator.ledger.record import read_environments
+from fluffle.aggregator.run_context import RunContext
+from fluffle.base.durable import make_folders, replace_file
+from fluffle.base.errors import printable
+from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of, hashes_of
+from fluffle.plugins.user_code import is_custom
+from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.provenance import FIRST_RELEASE, SECOND_RELEASE, DataDescription, Stage
+
+_log = logging.getLogger(__name__)
+
+PROVENANCE, CODE, ARCHITECTURE = "provenance.json", "code", "architecture.json"
+FILES = (PROVENANCE, CODE, ARCHITECTURE)
+#: How the user continues in spite of a change.
+ACCEPT = "--accept-changes (in Python: accept_changes=True)"
+_STAGES = TypeAdapter(list[Stage])
+
+
+def named_classes(experiment: Experiment) -> list[str]:
+    """Returns the users' classes that an experiment names, as ``FILE.py:Class``."""
+    names = [
+        experiment.task.name,
+        experiment.partition.kind,
+        experiment.training.algorithm or "",
+        experiment.aggregation.strategy,
+        experiment.aggregation.trigger,
+        experiment.participation.selection,
+        experiment.privacy.mechanism if experiment.privacy else "",
+        *(step.kind for step in experiment.update or ()),
+        *_flower_modules(experiment),
+    ]
+    return [name for name in names if is_custom(name)]
+
+
+def _flower_modules(experiment: Experiment) -> list[str]:
+    """Returns the ClientApp and the ServerApp of a Flower run, as ``FILE.py:name``."""
+    if experiment.task.name != "flower":
+        return []
+    with suppress(KeyError, TypeError, ValueError):  # loading the task reports the error
+        app = json.loads(str((experiment.task.parameters or {})["app"]))
+        modules = [app[key].partition(":")[0] for key in ("clientapp", "serverapp")]
+        return [f"{module.replace('.', '/')}.py:app" for module in modules]
+    return []
+
+
+def stages_of(folder: Path, meta: dict[str, str]) -> list[Stage]:
+    """Returns the stages of the run in this folder, the newest last. The list is empty if nothing
+    has been trained there. meta: the facts in the run's ledger.
+    """
+    path = folder / PROVENANCE
+    try:
+        return _STAGES.validate_python(json.loads(path.read_bytes()))
+    except FileNotFoundError:
+        pass
+    except (OSError, ValueError):
+        _log.warning("%s is damaged, so changes of the run's code and data are not noticed", path)
+    if meta.get("epoch", "0") == "0":
+        return []
+    copies = {file.name: file.read_bytes() for file in sorted((folder / CODE).glob("*.py"))}
+    return [Stage(code=hashes_of(copies), data=DataDescription(read_as=_release(folder, meta)))]
+
+
+def _release(folder: Path, meta: dict[str, str]) -> str | None:
+    """Returns the earlier release that last trained this run; None for a later release."""
+    environments = read_environments(folder)
+    if not environments:
+        # The preview of 0.1.0 stored no environment. A replica has none until it first leads.
+        return None if "log" in meta else FIRST_RELEASE
+    release = environments[-1].get("packages", {}).get("fluffle")
+    return release if release in (FIRST_RELEASE, SECOND_RELEASE) else None
+
+
+def changed_file(stage: Stage, files: CodeFiles) -> str | None:
+    """Returns the name of a file's copy if the file differs from it; otherwise None."""
+    for name, digest in hashes_of(files).items():
+        # Earlier releases stored a file without its folder.
+        copy = name if stage.code_sha256 else PurePosixPath(name).name
+        if stage.code.get(copy, digest) != digest:
+            return copy
+    return None
+
+
+def code_change(
+    folder: Path, meta: dict[str, str], experiment: Experiment, code: Path
+) -> str | None:
+    """If a user's file differs from the run's copy, returns a text that says so, and how to undo
+    the change. code: the folder of the user's files.
+    """
+    files = files_of(named_classes(experiment), code)
+    for stage in stages_of(folder, meta)[-1:]:
+        if name := changed_file(stage, files):
+            return (
+                f"{name} was changed after the run in {folder} had started. Restore the original "
+                f"from {folder / CODE / name}"
+            )
+    return None
+
+
+def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool:
+    """Returns whether the code or the data differ from those of the run in the folder. Raises:
+    UserError if they differ, unless the user accepts changes.
+
+    version: the run's newest. A run that failed before version 1 has no results to mix.
+    """
+    change = code_change(run.folder, meta, run.experiment, run.code)
+    for stage in stages_of(run.folder, meta)[-1:]:
+        if change is None and (difference := stage.data.change_to(run.description)):
+            change = (
+                f"The data were changed after the run in {run.folder} had started: "
+                f"{printable(difference, 500)}. Restore the data"
+            )
+    if change is not None and version > 0 and not run.accept_changes:
+        raise UserError(
+            f"{change}, or choose another --out. To continue with the change, add {ACCEPT}."
+        )
+    return change is not None
+
+
+def write_provenance(run: RunContext, stages: list[Stage], version: int) -> None:
+    """Store the present code and data as the run's newest stage, unless they are stored already.
+
+    stages: those that the run had before this start. version: its newest version. Raises: OSError.
+    """
+    files = files_of(named_classes(run.experiment), run.code)
+    description = run.description
+    if stages and not (description.files or description.parts):
+        description = stages[-1].data  # an aggregator alone does not see the data
+    stage = Stage(
+        since_version=max(version, 0),
+        code_folder=str(run.code.resolve()),
+        code=hashes_of(files),
+        code_sha256=code_sha256(files),
+        data=description,
+    )
+    stages = _followed_by(stages, stage, files, version) if stages else [stage]
+    durable = run.clock == "real"
+    for name, content in files.items():
+        _store_copy(run.folder / CODE, name, content, len(stages) - 1, durable)
+    if run.architecture is not None:
+        replace_file(run.folder / ARCHITECTURE, run.architecture, durable)
+    elif stages[-1] is stage:
+        (run.folder / ARCHITECTURE).unlink(missing_ok=True)  # it belongs to other code
+    entries: list[Any] = _STAGES.dump_python(stages, mode="json", exclude_defaults=True)
+    replace_file(run.folder / PROVENANCE, json.dumps(entries, indent=1) + "\n", durable)
+
+
+def _followed_by(stages: list[Stage], stage: Stage, files: CodeFiles, version: int) -> list[Stage]:
+    """Returns the stages of a run that continues with this stage. If nothing has changed, the last
+    stage continues.
+    """
+    last = stages[-1]
+    if changed_file(last, files) or last.data.change_to(stage.data):
+        if version <= 0:
+            return [stage]
+        _log.warning("From version %d on, the run uses other code or data.", version + 1)
+        return [*stages, stage]
+    if last.code_sha256 is None:
+        if files:
+            _log.info(
+                "The folder has no complete record of this run's code and data, so changes cannot "
+                "be noticed. The run continues with the present files."
+            )
+        return [*stages, stage]
+    kept: dict[str, Any] = {"since_version": last.since_version}
+    if stage.code.keys() < last.code.keys():  # this machine does not have all files
+        kept |= last.model_dump(include={"code_folder", "code", "code_sha256"})
+    return [*stages[:-1], stage.model_copy(update=kept)]
+
+
+def _store_copy(folder: Path, name: str, content: bytes, number: int, durable: bool) -> None:
+    """Store the copy of a file. number: of the stage that an older copy belongs to."""
+    copy = folder / name
+    if copy.exists():
+        if copy.read_bytes() == content:
+            return
+        earlier = folder / ".earlier" / str(max(number, 0)) / name
+        earlier.parent.mkdir(parents=True, exist_ok=True)
+        copy.replace(earlier)
+    make_folders(copy.parent)
+    replace_file(copy, content, durable)

@@ -1,0 +1,105 @@
+"""What a run is made of besides its settings: the user's code, and a description of the data.
+
+These types are stored in a run's folder, and never sent. They contain no examples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from pydantic import BaseModel
+
+#: The releases that stored no description of the data, and whose readers had other defaults.
+FIRST_RELEASE, SECOND_RELEASE = "0.1.0", "0.2.0"
+#: The largest number of names in a message.
+_MAX_NAMES = 12
+
+
+class ExampleFacts(BaseModel, frozen=True):
+    """Describes the examples that a reader or a method of the task has returned."""
+
+    count: int
+    #: The dtype and shape of one example's inputs, such as ``uint8[28, 28]``. For several inputs, a
+    #: dict or list of such texts.
+    inputs: Any
+    #: The names of the columns and of the classes, in order. Empty if they are not known.
+    columns: tuple[str, ...] = ()
+    classes: tuple[str, ...] = ()
+    #: The number of clients that the data define, and the names of the first ones.
+    client_count: int = 0
+    clients: tuple[str, ...] = ()
+    #: How the inputs are scaled: their units, and their rounded range, such as ``0 to 260``.
+    units: tuple[str, ...] = ()
+    range: str = ""
+    #: A hash of the inputs, the targets and the owners.
+    fingerprint: str
+
+    def change_to(self, now: ExampleFacts) -> str | None:
+        """Returns the most important difference as a part of a sentence; None if there is none."""
+        for what in ("columns", "classes", "clients", "units"):
+            before, after = getattr(self, what), getattr(now, what)
+            if before and after and before != after:
+                return _change_of_names(what, before, after)
+        if self.fingerprint == now.fingerprint:
+            return None
+        if self.count != now.count:
+            return f"has {now.count:,} examples instead of {self.count:,}"
+        if self.inputs != now.inputs:
+            return f"has inputs of type {now.inputs} instead of {self.inputs}"
+        if self.range != now.range:
+            return f"has inputs from {now.range} instead of {self.range}"
+        return "has other values, or another order of examples"
+
+
+class DataDescription(BaseModel, frozen=True):
+    """Describes the data of a run. It is empty for a task that comes with Fluffle."""
+
+    #: The earlier release whose rules the readers follow in this run. None: today's rules.
+    read_as: str | None = None
+    #: What readers such as ``read_csv`` have returned, by file and target: ``visits.csv (pain)``.
+    files: dict[str, ExampleFacts] = {}
+    #: What the task has returned, by method: ``dataset()``, ``validation()`` and ``test()``.
+    parts: dict[str, ExampleFacts] = {}
+
+    @property
+    def of_model(self) -> ExampleFacts | None:
+        """The examples that show what the model's inputs and outputs mean, if any are known."""
+        return next(iter(self.parts.values()), None)
+
+    def change_to(self, now: DataDescription) -> str | None:
+        """Returns the first difference as a sentence without a full stop; None if there is none."""
+        after = now.files | now.parts
+        for name, before in (self.files | self.parts).items():
+            if name in after and (change := before.change_to(after[name])):
+                return f"{name} {change}"
+        return None
+
+
+class Stage(BaseModel, frozen=True):
+    """The code and the data with which a run has made its versions. A run gets a further stage if
+    the user accepts a change.
+    """
+
+    #: The run's newest version when this stage began.
+    since_version: int = 0
+    #: The folder in which the user's files were.
+    code_folder: str = ""
+    #: The SHA-256 hash of each file, and one hash of all files. ``code_sha256`` is None for an
+    #: earlier release, which did not store all files.
+    code: dict[str, str] = {}
+    code_sha256: str | None = None
+    data: DataDescription = DataDescription()
+
+
+def _change_of_names(what: str, before: Sequence[str], after: Sequence[str]) -> str:
+    old_names, new_names = set(before), set(after)
+    if added := [name for name in after if name not in old_names]:
+        return f"has new {what} ({_some(added)})"
+    if missing := [name for name in before if name not in new_names]:
+        return f"lacks the {what} {_some(missing)}"
+    return f"has its {what} in the order {_some(after)} instead of {_some(before)}"
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_NAMES]) + (", …" if len(names) > _MAX_NAMES else "")

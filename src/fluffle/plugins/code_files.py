@@ -1,0 +1,169 @@
+"""The files behind users' classes: the named files, and the local modules that they import.
+
+Imports are found in the text of the files, so no code is executed, and an aggregator finds the same
+files as a worker. A module that is imported only with ``importlib`` is not found.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import inspect
+import site
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+from fluffle.base.errors import UserError
+from fluffle.plugins import user_code
+
+#: The bytes of files, by their paths in the experiment's folder, such as ``layers/attention.py``.
+CodeFiles = dict[str, bytes]
+
+
+def files_of(names: Iterable[str], folder: Path) -> CodeFiles:
+    """Returns the files of these classes. Files that this machine does not have are left out.
+
+    names: such as ``my_task.py:MyTask``. Names of built-in or installed plug-ins have no files.
+    """
+    files: CodeFiles = {}
+    for name in filter(user_code.is_custom, names):
+        try:
+            defined_here = user_code.registered(name, "class")
+        except UserError:  # another process has defined the class
+            continue
+        if defined_here is None:
+            path, _ = user_code.place_of(name, folder)
+            files |= _with_imports(path, folder.resolve(), user_code.bytes_of)
+        else:
+            files |= _files_of_class(defined_here)
+    return dict(sorted(files.items()))
+
+
+def hashes_of(files: Mapping[str, bytes]) -> dict[str, str]:
+    """Returns the SHA-256 hash of each file."""
+    return {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+
+
+def code_sha256(files: Mapping[str, bytes]) -> str:
+    """Returns one hash for all files: the hash of what ``sha256sum`` prints for them, sorted by
+    name. Nothing but the names and the bytes affects it.
+    """
+    lines = [f"{digest}  {name}\n" for name, digest in sorted(hashes_of(files).items())]
+    return hashlib.sha256("".join(lines).encode("utf-8", "surrogateescape")).hexdigest()
+
+
+@contextmanager
+def imported_from(folder: Path, files: Iterable[str]) -> Iterator[None]:
+    """Inside this context, ``import`` finds these files in this folder, even if the process has
+    already imported other files with the same names.
+    """
+    tops = {Path(name).parts[0].removesuffix(".py") for name in files}
+
+    def take_modules() -> dict[str, object]:
+        names = [name for name in sys.modules if name.partition(".")[0] in tops]
+        return {name: sys.modules.pop(name) for name in names}
+
+    tops = {name for name in tops if not _is_installed(name)}
+    modules, wrote_no_bytecode = take_modules(), sys.dont_write_bytecode
+    sys.path.insert(0, str(folder))
+    sys.dont_write_bytecode = True
+    try:
+        yield
+    finally:
+        sys.dont_write_bytecode = wrote_no_bytecode
+        sys.path.remove(str(folder))
+        take_modules()
+        sys.modules.update(modules)  # type: ignore[arg-type]
+
+
+def _files_of_class(kind: type) -> CodeFiles:
+    """Returns the source text of a class that was passed as an object. If the class was imported
+    from a user's module, the result also has that module's files.
+    """
+    files: CodeFiles = {}
+    if text := _source_of(kind):
+        files[f"{kind.__name__}.py"] = text.encode()
+    module = sys.modules.get(kind.__module__)
+    is_imported = kind.__module__ != "__main__" and getattr(module, kind.__name__, None) is kind
+    if is_imported and not _is_installed(kind.__module__):
+        path = user_code.file_of(kind).resolve()
+        files |= _with_imports(path, path.parent, Path.read_bytes)
+    return files
+
+
+def _source_of(kind: type) -> str:
+    """Returns a class's source text. Python does not know this text for a class in a notebook, but
+    it knows the text of the class's functions.
+    """
+    with suppress(OSError, TypeError):
+        return inspect.getsource(kind)
+    texts = []
+    for member in vars(kind).values():
+        with suppress(OSError, TypeError):
+            function = inspect.unwrap(getattr(member, "func", member))  # of a cached_property
+            if inspect.isfunction(function) and not _is_installed(function.__module__ or ""):
+                texts.append(inspect.getsource(function))
+    return "\n".join(texts)
+
+
+def _with_imports(first: Path, folder: Path, read: Callable[[Path], bytes]) -> CodeFiles:
+    """Returns a file, and all local files that it imports, directly or through other files."""
+    if not first.is_relative_to(folder):
+        folder = first.parent
+    files: CodeFiles = {}
+    waiting = [first]
+    while waiting:
+        path = waiting.pop()
+        name = path.relative_to(folder).as_posix()
+        if name in files:
+            continue
+        with suppress(OSError):
+            files[name] = read(path)
+            imported = _imported(files[name], path, (first.parent, folder))
+            waiting += [file for file in imported if file.is_relative_to(folder)]
+    return files
+
+
+def _imported(content: bytes, path: Path, roots: Sequence[Path]) -> Iterator[Path]:
+    """Yields the local files that a file imports. roots: the folders on the module path."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            tree = ast.parse(content)
+    except (SyntaxError, ValueError):  # loading the file reports the error
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            modules, level = [alias.name for alias in node.names], 0
+        elif isinstance(node, ast.ImportFrom):
+            modules = [f"{node.module or ''}.{alias.name}".lstrip(".") for alias in node.names]
+            level = node.level
+        else:
+            continue
+        for module in modules:
+            for root in path.parents[level - 1 : level] if level else roots:
+                local = [*_files_of_module(module, root)]
+                if local and (level or not _is_installed(module)):
+                    yield from local
+
+
+def _files_of_module(module: str, root: Path) -> Iterator[Path]:
+    """Yields the files that Python executes to import a module, such as ``layers.attention``."""
+    for part in module.split("."):
+        candidates = (root / part / "__init__.py", root / f"{part}.py")
+        yield from filter(Path.is_file, candidates)
+        root /= part
+
+
+def _is_installed(module: str) -> bool:
+    """Returns whether a module is part of Python, of Fluffle or of an installed package. Python
+    prefers such a module to a user's file with the same name.
+    """
+    top = module.partition(".")[0]
+    if top == "fluffle" or top in sys.stdlib_module_names:
+        return True
+    spec = PathFinder.find_spec(top, [*site.getsitepackages(), site.getusersitepackages()])
+    return spec is not None and spec.origin is not None

@@ -1,0 +1,188 @@
+"""Builds the Keras model of a run, with the code that the run had, and without its data if
+possible.
+
+The first of these sources that works gives the layers:
+
+1. ``architecture.json``, which a run stores if its model has only Keras's own layers;
+2. the task's ``model()``, which may read the data;
+3. ``model.keras``, which a run saves at its end.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fluffle.aggregator.ledger.provenance import ARCHITECTURE, CODE, named_classes, stages_of
+from fluffle.aggregator.ledger.record import data_of
+from fluffle.aggregator.ledger.seal import hash_of
+from fluffle.aggregator.ledger.view import opened, recorded
+from fluffle.base.errors import describe
+from fluffle.plugins.code_files import imported_from
+from fluffle.plugins.registry import usual_code
+from fluffle.plugins.user_code import HERE, forget_changed
+from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.provenance import Stage
+
+if TYPE_CHECKING:
+    import keras
+
+    from fluffle.worker.tasks.task import Task
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Places:
+    """Where the user has said that a run's code and data are now."""
+
+    code: Path | None = None
+    data: Path | None = None
+    #: Whether to build the model from ``code`` although it differs from the run's code.
+    accept_changes: bool = False
+
+
+def last_stage(folder: Path) -> Stage:
+    """Returns the code and the data with which the run has made its newest versions."""
+    stages = stages_of(folder, recorded(folder))
+    return stages[-1] if stages else Stage()
+
+
+@contextmanager
+def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
+    """Inside this context, the task of the yielded plan has the run's code, and reads files as the
+    run did. Raises: UserError.
+    """
+    from fluffle.worker.tasks.readings import reading_as
+    from fluffle.worker.tasks.registry import given_data
+
+    with opened(folder) as ledger:
+        experiment = ledger.experiment
+    stage = last_stage(folder)
+    forget_changed()
+    named = [places.code, usual_code(), Path(stage.code_folder) if stage.code_folder else None]
+    folders = [place.absolute() for place in named if place is not None and place.is_dir()]
+    data = places.data or given_data() or data_of(folder)
+    if data is not None and not data.exists():  # the model may not need the data
+        data = None
+    code = folders[0]
+    with ExitStack() as stack:
+        has_copy = stage.code_sha256 is not None and named_classes(experiment)
+        if (
+            has_copy
+            and not places.accept_changes
+            and not experiment.task.name.startswith(HERE + ":")
+        ):
+            code = _unchanged([*folders, (folder / CODE).absolute()], stage, folder)
+            if code not in folders:
+                stack.enter_context(imported_from(code, stage.code))
+                data = data or _folder_of_changed(folders, stage, code)
+        stack.enter_context(reading_as(stage.data, experiment.task.name, data or code))
+        yield Plan.of(experiment, "delta", code=code, data=data)
+
+
+def _unchanged(folders: list[Path], stage: Stage, run_folder: Path) -> Path:
+    """Returns the first folder that has the run's files. Raises: UserError if there is none."""
+    for folder in folders:
+        if _differing(folder, stage) is None:
+            return folder
+    raise UserError(
+        f"{run_folder / CODE} no longer has the run's {_differing(folders[-1], stage)}. To build "
+        "the model with other code, use fluffle export --task FILE.py:Class, or fl.load(…, "
+        "code=FOLDER, accept_changes=True)."
+    )
+
+
+def _differing(folder: Path, stage: Stage) -> str | None:
+    """Returns the name of a file of the run that is missing in this folder, or differs."""
+    for name, digest in stage.code.items():
+        if not (folder / name).is_file() or hash_of(folder / name) != digest:
+            return name
+    return None
+
+
+def _folder_of_changed(folders: list[Path], stage: Stage, copy: Path) -> Path | None:
+    """Returns the folder in which the user has changed the run's files, and logs a warning."""
+    for folder in folders:
+        if all((folder / name).is_file() for name in stage.code):
+            _log.warning(
+                "%s was changed after the run had started, so the model is built from the run's "
+                "copy in %s",
+                _differing(folder, stage),
+                copy,
+            )
+            return folder
+    return None
+
+
+def is_of_arrays(plan: Plan) -> bool:
+    """Returns whether the task is an ArrayTask. The task is not created, so it reads no data."""
+    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.tasks.registry import task_class
+
+    with suppress(UserError):
+        return issubclass(task_class(plan.task.name, plan.code), ArrayTask)
+    return False
+
+
+def task_of(plan: Plan) -> Task | None:
+    """Returns the task; None if it cannot be loaded, for example because it was defined in a
+    notebook, or because it reads missing data when it is created.
+    """
+    from fluffle.worker.tasks.registry import load_task
+
+    with suppress(UserError):
+        return load_task(plan)
+    return None
+
+
+def run_model(
+    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None = None
+) -> keras.Model:
+    """Returns the run's Keras model with these weights. Call it inside ``plan_of_run``.
+
+    state: as for ``keras_model``. Raises: UserError.
+    """
+    from fluffle.worker.tasks.registry import load_task, trying
+    from fluffle.worker.training import architecture, saving
+
+    task = task_of(plan)
+
+    def from_stored(load: Callable[[], keras.Model]) -> keras.Model | None:
+        try:
+            model = saving.with_weights(load(), plan, weights, state)
+            return model if task is None else saving.compiled(model, task, plan)
+        except Exception as error:  # then another source gives the model
+            _log.debug("A stored model was not used: %s", describe(error))
+            return None
+
+    def from_architecture() -> keras.Model:
+        return architecture.model_of((folder / ARCHITECTURE).read_text(encoding="utf-8"))
+
+    def from_file() -> keras.Model:
+        module = sys.modules.get(type(task).__module__) if task is not None else None
+        return architecture.model_in(folder / "model.keras", vars(module) if module else {})
+
+    model = None if places.accept_changes else from_stored(from_architecture)
+    if model is not None:
+        if not model.compiled:
+            _log.warning("The run's task cannot be loaded, so the model is not compiled.")
+        return model
+    try:
+        return trying(load_task(plan), lambda: saving.keras_model(plan, weights, state))
+    except UserError as error:
+        model = None if places.accept_changes else from_stored(from_file)
+        if model is not None:
+            return model
+        data = places.data or data_of(folder)
+        if data is None or data.exists():
+            raise
+        raise UserError(
+            f"there is no data at {data}, and the task's model() needs them. If you have moved the "
+            "run's data, name the new place with --data, or with data= in fl.load"
+        ) from error

@@ -1,0 +1,92 @@
+"""Finds runs that name the same files, but were made with different code or data. Tables and
+figures keep such runs apart, as if the hash of the code or the data were a setting.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from fluffle.aggregator.ledger.provenance import named_classes, stages_of
+from fluffle.aggregator.ledger.view import recorded
+from fluffle.schemas import Experiment
+from fluffle.schemas.provenance import Stage
+
+_log = logging.getLogger(__name__)
+
+CODE_HASH, DATA_HASH = "code_hash", "data_hash"
+#: Instead of the hash of code that an earlier release did not store.
+_UNKNOWN = "unknown"
+#: The number of digits of a hash in a table.
+_DIGITS = 8
+
+
+def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path, dict[str, str]]:
+    """Returns each run's values for the columns ``code_hash`` and ``data_hash``. A column exists
+    only if comparable runs differ in it.
+    """
+    stages = {folder: stages_of(folder, recorded(folder)) for folder in _of_users(runs)}
+    groups: dict[str, list[Path]] = {}
+    for folder in stages:
+        task = runs[folder].task
+        key = json.dumps([named_classes(runs[folder]), task.name, task.parameters], sort_keys=True)
+        groups.setdefault(key, []).append(folder)
+    code = {folder: _code_hash(stages[folder]) for folder in stages}
+    data: dict[Path, str] = {}
+    for group in groups.values():
+        data |= _data_hashes({folder: stages[folder] for folder in group})
+    variants: dict[Path, dict[str, str]] = {folder: {} for folder in runs}
+    for column, hashes in {CODE_HASH: code, DATA_HASH: data}.items():
+        if any(
+            len({hashes[folder] for folder in group} - {_UNKNOWN}) > 1 for group in groups.values()
+        ):
+            for folder in runs:
+                variants[folder][column] = hashes.get(folder, "")
+            if warn:
+                what = column.removesuffix("_hash")
+                _log.warning(
+                    "These runs were made with different %s, so they are kept apart by %s.",
+                    what,
+                    column,
+                )
+    is_partly_known = _UNKNOWN in code.values() and len({*code.values()}) > 1
+    if warn and is_partly_known:
+        _log.warning(
+            "An earlier release made %d of these runs, and did not store their code. Fluffle "
+            "cannot tell whether all runs had the same code and data.",
+            [*code.values()].count(_UNKNOWN),
+        )
+    return variants
+
+
+def _of_users(runs: Mapping[Path, Experiment]) -> list[Path]:
+    """Returns the runs that have code of the user."""
+    return [folder for folder, experiment in runs.items() if named_classes(experiment)]
+
+
+def _code_hash(stages: Sequence[Stage]) -> str:
+    """Returns the short hash of a run's code; ``a+b`` if the code was changed during the run."""
+    if not stages or stages[0].code_sha256 is None:
+        return _UNKNOWN
+    return "+".join(dict.fromkeys((stage.code_sha256 or "")[:_DIGITS] for stage in stages))
+
+
+def _data_hashes(group: Mapping[Path, Sequence[Stage]]) -> dict[Path, str]:
+    """Returns a short hash of the files that all of these runs have read. The examples of the task
+    itself cannot be compared, because they may depend on the seed.
+    """
+    described = {
+        folder: [stage.data.files for stage in stages if stage.data.files]
+        for folder, stages in group.items()
+    }
+    names = [set(files) for history in described.values() for files in history]
+    shared = sorted(set.intersection(*names)) if names else []
+    hashes = {}
+    for folder, history in described.items():
+        texts = [" ".join(files[name].fingerprint for name in shared) for files in history]
+        digests = [hashlib.sha256(text.encode()).hexdigest()[:_DIGITS] for text in texts]
+        hashes[folder] = "+".join(dict.fromkeys(digests)) or _UNKNOWN
+    return hashes

@@ -1,0 +1,139 @@
+"""What release 0.2.0 (3bd0e44) has stored: runs, sweeps and sites, read as it read them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import fluffle as fl
+from tests.stored.commands import HERE, ask, asked, fluffle, unpack, versions
+
+EXPECTED: dict[str, Any] = json.loads((HERE / "3bd0e44" / "expected.json").read_text())
+RUNS = [name for name, facts in EXPECTED.items() if isinstance(facts, dict) and "export" in facts]
+#: A process has only one engine, and Flower changes its process. So these continue in another one.
+APART = ["jax-virtual-stopped", "flower-real-stopped"]
+STOPPED = [name for name in RUNS if f"{name} resumed" in EXPECTED and name not in APART]
+KEYS = "status versions updates_counted updates_rejected dropouts failures weights_sha256 bytes_up"
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    place = tmp_path_factory.mktemp("stored")
+    unpack("3bd0e44/stored.tar.gz", place)
+    return place
+
+
+@pytest.fixture
+def runs(unpacked: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(unpacked)  # the files name each other from there
+    return unpacked / "runs"
+
+
+def digest_of(arrays: Iterable[np.ndarray]) -> str:
+    return hashlib.sha256(b"".join(array.tobytes() for array in arrays)).hexdigest()[:16]
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_is_read_as_its_release_read_it(name: str, runs: Path, tmp_path: Path) -> None:
+    run, before = runs / name, EXPECTED[name]
+    summary = asked("show", run)["summary"]
+    assert {key: summary[key] for key in KEYS.split()} == {key: before[key] for key in KEYS.split()}
+    assert round((summary["metrics"] or {}).get("accuracy", -1), 6) == before["accuracy"]
+    # The noise of the private run was the operating system's, so it cannot be replayed
+    replays = (run / "updates").exists() and name != "private-real-stopped"
+    assert asked("verify", run, *["--replay"] * replays)["problems"] == []
+    code, _, err = fluffle("export", run, "--format", "npz", "--out", tmp_path / "model.npz")
+    assert code == 0, err
+    with np.load(tmp_path / "model.npz") as arrays:
+        assert digest_of(arrays[key] for key in sorted(arrays.files)) == before["export"]
+
+
+@pytest.mark.parametrize("name", STOPPED)
+def test_a_run_continues(name: str, runs: Path, tmp_path: Path) -> None:
+    run = shutil.copytree(runs / name, tmp_path / name)
+    before, expected = versions(run), EXPECTED[f"{name} resumed"]
+    experiment, clock, _ = name.split("-")
+    summary = asked("run", f"{experiment}.toml", "--clock", clock, "--out", run)
+    assert (summary["status"], summary["versions"]) == ("finished", expected["versions"])
+    assert summary["metrics"]["accuracy"] > 0.5
+    assert versions(run)[: len(before)] == before
+    assert asked("verify", run)["problems"] == []
+    if clock == "virtual":  # the same model as without the interruption
+        assert summary["weights_sha256"] == expected["weights_sha256"]
+    if experiment == "state":  # each client continued to count its turns
+        turns: dict[str, list[float]] = {}
+        counted = (
+            "SELECT client, metrics FROM updates WHERE disposition = 'counted' AND version > 0"
+        )
+        for client, metrics in ask(run, counted):
+            turns.setdefault(client, []).append(json.loads(metrics)["turns"])
+        assert all(sorted(own) == [*range(1, len(own) + 1)] for own in turns.values())
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "package", "words"),
+    [
+        ("jax-virtual-stopped", "jax", ["run", "jax.toml", "--clock", "virtual"]),
+        ("flower-real-stopped", "flwr", ["flower", "pull"]),
+    ],
+)
+def test_a_run_of_jax_or_flower_continues(
+    name: str, package: str, words: list[str], runs: Path, tmp_path: Path
+) -> None:
+    if find_spec(package) is None:
+        pytest.skip(f"{package} is not installed")
+    run = shutil.copytree(runs / name, tmp_path / name)
+    command = [sys.executable, "-m", "fluffle", *words, "--out", str(run), "--json"]
+    clean = {key: value for key, value in os.environ.items() if key != "KERAS_BACKEND"}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600, env=clean)
+    assert done.returncode == 0, done.stderr
+    summary = json.loads(done.stdout.splitlines()[-1])
+    assert summary["versions"] == EXPECTED[f"{name} resumed"]["versions"]
+    assert summary["metrics"]["accuracy"] > 0.5
+    assert asked("verify", run)["problems"] == []
+
+
+def test_a_sweep_does_only_what_is_left(runs: Path, tmp_path: Path) -> None:
+    sweep = shutil.copytree(runs / "sweep-stopped", tmp_path / "sweep")
+    finished = sweep / "FedBuff,seed=42" / "summary.json"
+    before = finished.read_bytes()
+    cases = ("--case", "cases.toml", "--seeds", 2, "--set", "versions=6")
+    rows = asked("sweep", "lean.toml", *cases, "--out", sweep)["rows"]
+    results = [[row["case"], row["seed"], round(row["accuracy"], 6)] for row in rows]
+    assert results == EXPECTED["sweep-stopped resumed"]["rows"]
+    assert finished.read_bytes() == before
+
+
+def test_the_models_of_a_moved_sweep_are_built(runs: Path) -> None:
+    assert [bool(run.model) for run in fl.Sweep(runs / "sweep")] == [True] * 4
+
+
+@pytest.mark.tensorflow
+def test_a_keras_model_is_built_with_and_without_its_data(runs: Path, tmp_path: Path) -> None:
+    expected = EXPECTED["model of keras-virtual"]["weights"][0]
+    assert digest_of(fl.load(runs / "keras-virtual", code=".").model.get_weights()) == expected
+    shutil.copy("visits.py", tmp_path)
+    model = fl.load(runs / "keras-virtual", code=tmp_path).model
+    assert digest_of(model.get_weights()) == expected
+
+
+@pytest.mark.usefixtures("runs")
+def test_sites_keep_their_keys_and_their_logs() -> None:
+    code, out, err = fluffle("site", "check", "sites/north", "--experiment", "sites.toml")
+    assert [code, *sorted({*re.findall(r"\b[0-9a-f]{64}\b", out + err)})] == EXPECTED["site check"]
+    for name in ("north", "south-2"):
+        log = f"sites/{name}/audit.jsonl"
+        assert EXPECTED[log].items() <= asked("audit", "verify", log).items()

@@ -1,0 +1,73 @@
+"""The arguments with which today's readers read a file as an earlier release read it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from fluffle.schemas.provenance import FIRST_RELEASE
+from fluffle.worker.files.folders import inside
+
+_FIRST_PICTURES = ("*.png", "*.jpg", "*.jpeg", "*.bmp", "*.gif", "*.webp")
+_FIRST_TABLES = {"read_csv": (".csv", ".tsv"), "read_parquet": (".parquet",)}
+
+
+def arguments_of(release: str, reader: str, path: Path, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a release's defaults for a reader, such as ``read_csv``. given: the user's."""
+    if reader == "read_images" and release == FIRST_RELEASE:
+        return {
+            "class_order": "text",
+            "files": _FIRST_PICTURES,
+            "background": None,
+            "rotate": False,
+        }
+    if reader == "read_images":
+        return {"files": "*", "background": "white"}
+    if reader not in _FIRST_TABLES:
+        return {}
+    if release == FIRST_RELEASE:
+        return _of_first_tables(reader, path, given)
+    return {"files": "*"} if path.is_dir() else {}
+
+
+def _of_first_tables(reader: str, path: Path, given: Mapping[str, Any]) -> dict[str, Any]:
+    arguments: dict[str, Any] = {"class_order": "text", "keep_index": True, "keep_totals": True}
+    arguments["decimal"] = "."
+    files = [file for file in inside(path) if file.suffix.lower() in _FIRST_TABLES[reader]]
+    if files:
+        arguments["files"] = sorted({f"*{file.suffix}" for file in files})
+        arguments["by_file"] = given.get("client") is None
+    if isinstance(given.get("target"), str) and given.get("classes") is None:
+        arguments["target_kind"] = _first_target_kind(reader, next(iter(files), path), given)
+    return arguments
+
+
+def _first_target_kind(reader: str, file: Path, given: Mapping[str, Any]) -> str | None:
+    """Release 0.1.0 read a target as numbers only if Arrow did. Returns None if Arrow cannot read
+    the column, and leaves it to the reader to explain why.
+    """
+    try:
+        import pyarrow as pa
+        from pyarrow import csv, parquet
+    except ImportError:
+        return None
+    target = given["target"]
+    try:
+        if reader == "read_parquet":
+            schema = parquet.read_schema(file)
+        else:
+            delimiter = "\t" if file.suffix == ".tsv" else given.get("delimiter") or ","
+            # In one block, the type of a column follows from all of its cells.
+            size = min(file.stat().st_size + 1, 2**31 - 1)
+            schema = csv.read_csv(
+                file,
+                csv.ReadOptions(block_size=size, encoding=given.get("encoding") or "utf-8"),
+                csv.ParseOptions(delimiter=delimiter, invalid_row_handler=lambda _: "skip"),
+                csv.ConvertOptions(decimal_point=given.get("decimal") or "."),
+            ).schema
+        kind = schema.field([name.strip() for name in schema.names].index(target)).type
+    except (OSError, ValueError, LookupError, pa.ArrowException):
+        return None
+    is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_boolean(kind)
+    return "numbers" if is_number else "classes"

@@ -1,0 +1,74 @@
+"""Describes the data that a task has read, for the run's folder."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fluffle.schemas import UserError
+from fluffle.schemas.provenance import FIRST_RELEASE, DataDescription, ExampleFacts
+from fluffle.worker.tasks.declared import names_of
+from fluffle.worker.tasks.facts import facts_of
+from fluffle.worker.tasks.origins import origin_of
+from fluffle.worker.tasks.readings import Reading, readings_of_run
+from fluffle.worker.tasks.structure import is_structured, leaves
+from fluffle.worker.tasks.task import Examples, StreamedTask, Task
+
+
+def describe(task: Task, earlier: DataDescription) -> DataDescription:
+    """Returns the description of the examples that the task has returned so far. This function does
+    not make the task read further examples.
+
+    earlier: the run's description before this start. Raises: UserError.
+    """
+    parts = ["dataset", "validation", "test"]
+    if isinstance(task, StreamedTask):  # dataset() returns only the beginning of a stream
+        parts.remove("dataset")
+    examples = {part: task._read[part] for part in parts if part in task._read}
+    arrays = [array for pair in examples.values() for half in pair for array in leaves(half)]
+    readings = readings_of_run([line for array in arrays if (line := origin_of(array).line)])
+    if earlier.read_as == FIRST_RELEASE and not earlier.files:
+        _check_order_of_classes(readings)
+    files = {name: reading.facts for name, reading in readings.items()}
+    return DataDescription(
+        read_as=earlier.read_as,
+        files=files,
+        parts={
+            f"{part}()": _facts_of_part(task, part, pair, [*readings.values()])
+            for part, pair in examples.items()
+        },
+    )
+
+
+def _facts_of_part(
+    task: Task, part: str, examples: Examples, readings: Sequence[Reading]
+) -> ExampleFacts:
+    """Returns the facts of what a method of the task has returned."""
+    x, y = examples
+    has_owners = part == "dataset" and task.partition.kind == "natural"
+    facts = facts_of(x, y, task.owners() if has_owners else None)
+    lines = {origin_of(x).line, origin_of(y).line}
+    sources = [reading.facts for reading in readings if reading.line in lines]
+    # An array loses its origin if the task scales it. Its columns are then those of the file from
+    # which its targets come, if their number fits.
+    width = () if is_structured(x) else getattr(x, "shape", ())[-1:]
+    of_frame = tuple(map(str, getattr(x, "columns", ())))
+    known = [of_frame, origin_of(x).columns, *(source.columns for source in sources)]
+    columns = next((names for names in known if (len(names),) == width), ())
+    names = {
+        "columns": names_of(task.columns) or columns,
+        "classes": names_of(task.classes) or origin_of(y).classes,
+        "units": origin_of(x).units,
+    }
+    return facts.model_copy(update=names)
+
+
+def _check_order_of_classes(readings: dict[str, Reading]) -> None:
+    """Raises: UserError if a script has read its files before it continued a run of release 0.1.0,
+    and the classes therefore have other numbers than in the run.
+    """
+    for name, reading in readings.items():
+        if reading.has_newer_order:
+            raise UserError(
+                f"{name}: this run began with release {FIRST_RELEASE}, which numbered the classes "
+                'in another order. To continue the run, read the data with class_order="text".'
+            )

@@ -1,0 +1,133 @@
+"""What readers such as ``read_csv`` have returned: in this process, and before a run's restart."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from fluffle.plugins.registry import restored
+from fluffle.schemas.provenance import DataDescription, ExampleFacts
+
+#: The environment variable with the file of the ``_Run``, which worker processes inherit.
+_RUN = "FLUFFLE_READINGS"
+
+
+class _Run(BaseModel, frozen=True):
+    """What the readers must know about the present run."""
+
+    task: str
+    #: The paths of files are relative to this path, so that the data may be moved.
+    root: Path
+    earlier: DataDescription
+
+    @property
+    def owner(self) -> str:
+        """A text that is the same for all runs with this task and these data."""
+        return f"{self.root}:{self.task}"
+
+    @cached_property
+    def rules(self) -> str:
+        """A hash of all that affects the readers; "" for a new run."""
+        if not (self.earlier.read_as or self.earlier.files):
+            return ""
+        return hashlib.sha256(self.earlier.model_dump_json(exclude={"parts"}).encode()).hexdigest()
+
+    def name_of(self, path: Path, choice: str) -> str:
+        """Returns a reading's name in the description, such as ``visits.csv (pain)``."""
+        name = "the data" if path == self.root else os.path.relpath(path, self.root)
+        return f"{name} ({choice})" if choice else name
+
+
+@dataclass(frozen=True)
+class Reading:
+    """What a reader has returned for a path."""
+
+    facts: ExampleFacts
+    #: ``ClientData.understood``, by which the arrays of a script are recognised.
+    line: str
+    #: Whether the reader has chosen an order of classes that release 0.1.0 would not have chosen.
+    has_newer_order: bool
+    #: The ``owner`` of the run during which the path was read; None before a run.
+    owner: str | None
+
+
+#: The newest reading of each path and choice. A task may keep its data from one run to the next, so
+#: the readings belong to the process.
+_readings: dict[tuple[Path, str], Reading] = {}
+
+
+@contextmanager
+def reading_as(earlier: DataDescription, task: str, root: Path) -> Iterator[None]:
+    """Inside this context, readers follow a run's description, also in worker processes.
+
+    task: the name of the run's task. root: the folder or file of the task's data.
+    """
+    run = _Run(task=task, root=root.resolve(), earlier=earlier)
+    with tempfile.TemporaryDirectory() as folder, restored(_RUN):
+        file = Path(folder) / "readings.json"
+        file.write_text(json.dumps(run.model_dump(mode="json")), encoding="utf-8")
+        os.environ[_RUN] = str(file)
+        yield
+
+
+def release_in_use() -> str | None:
+    """Returns the earlier release whose rules the present run follows; None for today's rules."""
+    run = _present_run()
+    return None if run is None else run.earlier.read_as
+
+
+def rules_in_use() -> str:
+    """Returns a text that is the same whenever the readers read files in the same way."""
+    run = _present_run()
+    return "" if run is None else run.rules
+
+
+def facts_before(path: Path, choice: str) -> ExampleFacts | None:
+    """Returns what a reader returned before the present run was restarted, if that is known.
+
+    choice: the arguments that choose a part of the path's contents, such as the target.
+    """
+    run = _present_run()
+    return None if run is None else run.earlier.files.get(run.name_of(path, choice))
+
+
+def record(path: Path, choice: str, facts: ExampleFacts, line: str, has_newer_order: bool) -> None:
+    """Record what a reader has returned. The arguments are explained in ``Reading``."""
+    run = _present_run()
+    _readings[path, choice] = Reading(
+        facts, line, has_newer_order, None if run is None else run.owner
+    )
+
+
+def readings_of_run(lines: Sequence[str]) -> dict[str, Reading]:
+    """Returns the readings of the present run by name.
+
+    lines: those of the task's arrays, because a script may have read them before the run.
+    """
+    run = _present_run()
+    if run is None:
+        return {}
+    return {
+        run.name_of(path, choice): reading
+        for (path, choice), reading in list(_readings.items())
+        if reading.owner == run.owner or reading.line in lines
+    }
+
+
+def _present_run() -> _Run | None:
+    file = os.environ.get(_RUN)
+    return None if file is None else _run_in(file)
+
+
+@lru_cache(maxsize=2)
+def _run_in(file: str) -> _Run:
+    return _Run.model_validate(json.loads(Path(file).read_bytes()))
