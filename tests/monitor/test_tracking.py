@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import os
 import struct
+import subprocess
+import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +54,24 @@ def test_a_uri_that_mlflow_cannot_use_is_refused_without_its_password() -> None:
     pytest.importorskip("mlflow", reason="the extra mlflow is not installed")
     with pytest.raises(UserError, match=r"--mlflow: .*unsupported URI 'abacus://host/db'"):
         trackers(None, "abacus://me:secret@host/db")
+
+
+@pytest.mark.parametrize(
+    ("package", "is_on"),
+    [
+        ("mlflow", "mlflow.environment_variables.MLFLOW_DISABLE_TELEMETRY.get() is False"),
+        ("wandb", "wandb.env.error_reporting_enabled()"),
+    ],
+)
+def test_a_tracker_sends_no_usage_data(package: str, is_on: str) -> None:
+    if find_spec(package) is None:
+        pytest.skip(f"the extra {package} is not installed")
+    program = f"import fluffle.monitor.tracking.{package}, {package}; print({is_on})"
+    clean = {k: v for k, v in os.environ.items() if not k.startswith(("MLFLOW_", "WANDB_"))}
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=clean, capture_output=True, text=True
+    )
+    assert done.stdout.strip() == "False", done.stderr
 
 
 def store(folder: Path) -> str:

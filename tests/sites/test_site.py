@@ -353,3 +353,15 @@ def test_a_slip_in_the_settings_of_a_site_is_named(tmp_path: Path, line: str, sa
     (tmp_path / "site.toml").write_text(f"name = 'lab-1'\n{line}\n")
     with pytest.raises(UserError, match=says_so):
         SiteFolder.read(tmp_path)
+
+
+def test_no_variable_is_replaced_in_the_folder_of_a_unit(tmp_path: Path) -> None:
+    words = ("site", "invite", "lab", tmp_path / "passwords", "--out", tmp_path / "lab.json")
+    says(*words, "--broker", "amqps://broker.example.org/%2F")
+    folder = tmp_path / "${HOME} 5%"
+    says("site", "init", tmp_path / "lab.json", folder, "--service", "systemd")
+    unit = folder / "fluffle-lab.service"
+    text = unit.read_text()
+    assert f'site join "{tmp_path}/$${{HOME}} 5%%" --stay' in text
+    assert f'ReadWritePaths="{tmp_path}/${{HOME}} 5%%"' in text  # systemd replaces none here
+    assert f"sudo cp '{unit}' " in text

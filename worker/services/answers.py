@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
 from fluffle.base.errors import describe, printable
+from fluffle.base.names import distinct_names
 from fluffle.schemas import (
     Assignment,
     ClientFailed,
@@ -108,19 +110,25 @@ def numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
         raise UserError(
             f"the task returned {len(metrics)} metrics; at most {MAX_METRICS} are allowed"
         )
-    found = {}
+    names = _names_in_messages(tuple(map(str, metrics)))
+    values = {}
     for key, value in metrics.items():
-        name = metric_name(str(key))
+        name = names[str(key)]
         try:
-            found[name] = number = float(value)
+            values[name] = number = float(value)
         except (TypeError, ValueError, OverflowError):
             raise UserError(
                 f"the metric {name} is not a number but of type "
                 f"{printable(type(value).__name__, 64)}"
             ) from None
         if abs(number) > MAX_METRIC:
-            found[name] = math.inf  # too large for a message, because the model has diverged
-    return found
+            values[name] = math.inf  # too large for a message, because the model has diverged
+    return values
+
+
+@lru_cache(maxsize=16)
+def _names_in_messages(texts: tuple[str, ...]) -> dict[str, str]:
+    return distinct_names(texts, metric_name)
 
 
 def outgoing(

@@ -7,6 +7,7 @@ all digits (``results``).
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 import statistics
@@ -16,9 +17,12 @@ from dataclasses import dataclass
 from fluffle.base.durations import seconds_unit
 from fluffle.base.rows import Row, columns
 from fluffle.base.sizes import bytes_unit
-from fluffle.config.differences import shown
+from fluffle.config.differences import shortened, shown
+from fluffle.results.markup import in_latex, in_markdown, unknown_to_latex
 from fluffle.results.variants import CODE_HASH, DATA_HASH
 from fluffle.schemas import UserError
+
+_log = logging.getLogger(__name__)
 
 #: The column with the names of settings, if the user gave any.
 NAME = "case"
@@ -37,14 +41,24 @@ _RESULTS, _COSTS = ("accuracy", "time_s"), ("target_time_s", "reached")
 
 
 @dataclass(frozen=True)
+class Cell:
+    """A value of a printed table, and its spread over the seeds if it has one."""
+
+    value: str
+    spread: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.value} ± {self.spread}" if self.spread else self.value
+
+
+@dataclass(frozen=True)
 class PrintedColumn:
     """A column of a printed table, with its cells as text."""
 
     head: str
     #: The second line of the head: the unit, and the target.
     unit: str
-    #: For each row the value, and its spread or an empty text.
-    cells: Sequence[tuple[str, str]]
+    cells: Sequence[Cell]
     #: The rows with the best value; empty if the column has no best value.
     best: frozenset[int]
     is_number: bool
@@ -57,7 +71,7 @@ class PrintedColumn:
     @property
     def texts(self) -> list[str]:
         """The cells without markup."""
-        return [value + (f" ± {spread}" if spread else "") for value, spread in self.cells]
+        return [str(cell) for cell in self.cells]
 
 
 def chosen(rows: Sequence[Row], wanted: Sequence[str], settings: Sequence[str]) -> list[str]:
@@ -99,51 +113,61 @@ def table(
     ]
 
 
-def latex(made: Sequence[PrintedColumn], caption: str = "") -> str:
+def latex(printed: Sequence[PrintedColumn], caption: str = "") -> str:
     """Returns the table in LaTeX (booktabs). With a caption, LaTeX chooses the table's place."""
-    heads = [[_escaped(_capital(column.head)) for column in made]]
-    heads += [[_escaped(column.unit) for column in made]] if any(c.unit for c in made) else []
-    places = "".join("r" if column.is_number else "l" for column in made)
+    heads = [[in_latex(_capital(column.head)) for column in printed]]
+    heads += [[in_latex(column.unit) for column in printed]] if any(c.unit for c in printed) else []
+    places = "".join("r" if column.is_number else "l" for column in printed)
     lines = [
         rf"\begin{{tabular}}{{@{{}}{places}@{{}}}}",
         r"\toprule",
         *(rf"{' & '.join(head)} \\" for head in heads),
         r"\midrule",
-        *(rf"{' & '.join(cells)} \\" for cells in _rows(made, _in_latex)),
+        *(rf"{' & '.join(cells)} \\" for cells in _rows(printed, _latex_cell)),
         *(r"\bottomrule", r"\end{tabular}"),
     ]
     if caption:
         lines = [
             *(r"\begin{table}", r"\centering", r"\small", r"\setlength{\tabcolsep}{3pt}"),
-            *(rf"\caption{{{_escaped(caption)}}}", r"\label{tab:results}", r"\medskip"),
+            *(rf"\caption{{{in_latex(caption)}}}", r"\label{tab:results}", r"\medskip"),
             *(*lines, r"\end{table}"),
         ]
-    return "\n".join(lines) + "\n"
+    text = "\n".join(lines) + "\n"
+    if unknown := unknown_to_latex(text):
+        _log.warning(
+            "pdfLaTeX cannot print %s with its default fonts. Compile the table with XeLaTeX or "
+            "LuaLaTeX, and a font that has these characters.",
+            shortened(unknown, 20),
+        )
+    return text
 
 
-def markdown(made: Sequence[PrintedColumn], caption: str = "") -> str:
+def markdown(printed: Sequence[PrintedColumn], caption: str = "") -> str:
     """Returns the table in Markdown, with its caption above it."""
     lines = [
-        f"| {' | '.join(_in_markdown(_capital(column.title), '', False) for column in made)} |",
-        f"| {' | '.join('---:' if column.is_number else '---' for column in made)} |",
-        *(f"| {' | '.join(cells)} |" for cells in _rows(made, _in_markdown)),
+        f"| {' | '.join(in_markdown(_capital(column.title)) for column in printed)} |",
+        f"| {' | '.join('---:' if column.is_number else '---' for column in printed)} |",
+        *(f"| {' | '.join(cells)} |" for cells in _rows(printed, _markdown_cell)),
     ]
-    return "\n".join([*([caption, ""] if caption else []), *lines]) + "\n"
+    return "\n".join([*([in_markdown(caption), ""] if caption else []), *lines]) + "\n"
 
 
 def _capital(head: str) -> str:
-    return head[:1].upper() + head[1:]
+    """Returns the head with a capital letter, unless it begins with a symbol such as p or μ."""
+    return head[0].upper() + head[1:] if re.match("[a-z]{2}", head) else head
 
 
-def _rows(made: Sequence[PrintedColumn], form: Callable[[str, str, bool], str]) -> list[list[str]]:
-    count = len(made[0].cells) if made else 0
-    return [[form(*column.cells[i], i in column.best) for column in made] for i in range(count)]
+def _rows(printed: Sequence[PrintedColumn], form: Callable[[Cell, bool], str]) -> list[list[str]]:
+    count = len(printed[0].cells) if printed else 0
+    return [[form(column.cells[i], i in column.best) for column in printed] for i in range(count)]
 
 
 def _setting(rows: Sequence[Row], name: str) -> PrintedColumn:
     values = [row.get(name) for row in rows]
     is_number = all(isinstance(v, int | float) and not isinstance(v, bool) for v in values)
-    return _of_text(_head(name), [shown(value) for value in values], is_number)
+    # A name is never shortened, because two names may differ only at their ends.
+    texts = [str(value) if name == NAME and value else shown(value) for value in values]
+    return _of_text(_head(name), texts, is_number)
 
 
 def _head(name: str) -> str:
@@ -170,7 +194,7 @@ def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColu
         # If a cell has a larger spread than the other cells, it gets fewer digits.
         places = min(most, _decimals([], [spread / by])) if spread else most
         of_both = ["" if v is None else _number(v / by, places) for v in (value, spread)]
-        cells.append(("–", "") if value is None else (of_both[0], of_both[1]))
+        cells.append(Cell("–") if value is None else Cell(*of_both))
     under = f"({unit})" if unit else ""
     if name.startswith("target_") and target is not None:
         under = f"to {target * 100:.4g} % {under}".strip()
@@ -178,7 +202,7 @@ def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColu
 
 
 def _of_text(head: str, texts: Sequence[str], is_number: bool) -> PrintedColumn:
-    return PrintedColumn(head, "", [(text, "") for text in texts], frozenset(), is_number)
+    return PrintedColumn(head, "", [Cell(text) for text in texts], frozenset(), is_number)
 
 
 def _unit(name: str, most: float) -> tuple[float, str]:
@@ -207,7 +231,7 @@ def _number(value: float, places: int) -> str:
     return f"{round(value, places):,.{max(0, places)}f}"
 
 
-def _best(rows: Sequence[Row], name: str, cells: Sequence[tuple[str, str]]) -> frozenset[int]:
+def _best(rows: Sequence[Row], name: str, cells: Sequence[Cell]) -> frozenset[int]:
     """Returns the rows that show the best value. Equal texts are equally good. For the costs of a
     target accuracy, only settings that reached the target with every seed are compared.
     """
@@ -224,7 +248,7 @@ def _best(rows: Sequence[Row], name: str, cells: Sequence[tuple[str, str]]) -> f
     if not known:
         return frozenset()
     best = (max if rises else min)(known, key=lambda index: known[index])
-    equal = frozenset(index for index in known if cells[index][0] == cells[best][0])
+    equal = frozenset(index for index in known if cells[index].value == cells[best].value)
     return equal if len(equal) < len(rows) else frozenset()
 
 
@@ -232,23 +256,14 @@ def _all_reached(rows: Sequence[Row]) -> bool:
     return all(row.get("reached") == row.get("seeds", 1) for row in rows)
 
 
-def _in_latex(value: str, spread: str, is_best: bool) -> str:
+def _latex_cell(cell: Cell, is_best: bool) -> str:
+    value, spread = cell.value, cell.spread
     if not re.fullmatch(r"-?\d[\d,.]*", value):
-        return "--" if value == "–" else _escaped(value)
+        return "--" if value == "–" else in_latex(value)
     text = value.replace(",", "{,}") + (rf" \pm {spread.replace(',', '{,}')}" if spread else "")
     return rf"$\mathbf{{{text}}}$" if is_best else f"${text}$"
 
 
-def _in_markdown(value: str, spread: str, is_best: bool) -> str:
-    text = (value + (f" ± {spread}" if spread else "")).replace("|", r"\|")
+def _markdown_cell(cell: Cell, is_best: bool) -> str:
+    text = in_markdown(str(cell))
     return f"**{text}**" if is_best else text
-
-
-def _escaped(text: str) -> str:
-    """Escape text for LaTeX, so that it looks the same with every font encoding."""
-    special = {
-        **{"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"},
-        **{"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", "±": r"$\pm$"},
-    }
-    text = "".join(special.get(c, rf"\{c}" if c in "&%$#_{}" else c) for c in text)
-    return re.sub(r"([-'`])(?=\1)", r"\1{}", text)  # LaTeX would join two such characters

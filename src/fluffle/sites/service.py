@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import getpass
 import os
+import shlex
 import sys
 from collections.abc import Callable, Mapping
 
@@ -33,9 +34,23 @@ def _systemd(site: SiteFolder) -> str:
     folder = str(site.folder.resolve())
     unit = f"fluffle-{site.name}.service"
     file = site.folder / unit
-    values = {"folder": folder.replace("%", "%%"), "quoted": _quoted(folder), "unit": unit}
-    values |= {"name": site.name, "file": str(file.resolve()), "user": getpass.getuser()}
-    write_file(file, filled("site.service", python=_quoted(sys.executable), **values))
+    if not folder.isprintable():
+        raise UserError(
+            f"A unit of systemd cannot name the folder {folder!r}. Choose a folder without line "
+            "breaks or other control characters."
+        )
+    text = filled(
+        "site.service",
+        name=site.name,
+        unit=unit,
+        file=shlex.quote(str(file.resolve())),
+        user=getpass.getuser(),
+        folder=folder.replace("%", "%%"),
+        quoted=_quoted(folder),
+        python=_program(sys.executable),
+        argument=_argument(folder),
+    )
+    write_file(file, text)
     return f"Then, to keep the site running, do what the first lines of {file} say."
 
 
@@ -60,6 +75,18 @@ def _quoted(text: str) -> str:
     """Returns the text as one word of a unit file."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{escaped}"'
+
+
+def _argument(text: str) -> str:
+    """Returns the text as one argument of a command, in which systemd would replace variables."""
+    return _quoted(text).replace("$", "$$")
+
+
+def _program(path: str) -> str:
+    """Returns the beginning of a command. systemd replaces no variables in the program's path, but
+    in the name that the program receives. After @, both are given separately.
+    """
+    return f"@{_quoted(path)} {_argument(path)}" if "$" in path else _quoted(path)
 
 
 #: The functions that write the files for each kind of service. They return the user's next step.

@@ -6,7 +6,6 @@ for later readers.
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import json
 import logging
@@ -21,6 +20,7 @@ from fluffle.aggregator.ledger.provenance import ACCEPT, code_change
 from fluffle.aggregator.ledger.same_run import aggregation_as_begun, difference_of
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.base.durable import replace_file
+from fluffle.base.names import short_hash
 from fluffle.config.experiment_file import full_name
 from fluffle.config.sources import ExperimentSource, Source, _plain, document_of, resolve
 from fluffle.results.report.names import PLAN
@@ -152,11 +152,6 @@ def make_plan(
     cells = [make(settings, seed, name) for seed in numbers for name, settings in combinations]
     if len({_identity(cell.settings, cell.seed) for cell in cells}) < len(cells):
         raise UserError("The grid contains the same settings twice.")
-    if len({cell.folder.casefold() for cell in cells}) < len(cells):
-        raise UserError(
-            "Two settings would have the same folder. Name the settings so that their names "
-            "differ in a letter or a digit."
-        )
     if halving is not None:
         halving.check(cells, clock)
     keys = tuple(dict.fromkeys(key for _, settings in combinations for key in settings))
@@ -289,14 +284,24 @@ def _with_known(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPl
     Raises: UserError if a name now stands for other settings than in the earlier plan.
     """
     earlier = {_identity(cell.settings, cell.seed): cell for cell in known}
+    by_folder = {cell.folder.casefold(): cell for cell in known}
     cells = []
     for cell in plan.cells:
-        same = earlier.get(_identity(cell.settings, cell.seed), cell)
-        cells.append(replace(cell, folder=same.folder, name=cell.name or same.name))
-    if len({cell.folder for cell in cells}) < len(cells):
-        raise _another(
-            folder, "the sweep in this folder uses one of these names for other settings"
-        )
+        identity = _identity(cell.settings, cell.seed)
+        if (same := earlier.get(identity)) is not None:
+            cells.append(replace(cell, folder=same.folder, name=cell.name or same.name))
+            continue
+        # FedAvg and FedAvg* have the same folder, and on some disks also fedavg.
+        place = cell.folder
+        if (other := by_folder.get(place.casefold())) is not None:
+            if cell.name and cell.name == other.name:
+                raise _another(
+                    folder, "the sweep in this folder uses one of these names for other settings"
+                )
+            start, _, seed = place.rpartition(",")
+            place = f"{start}-{short_hash(_identity(cell.settings, 0))},{seed}"
+        cells.append(replace(cell, folder=place))
+        by_folder[place.casefold()] = cells[-1]
     return replace(plan, cells=tuple(cells))
 
 
@@ -376,7 +381,7 @@ def _folder_of(settings: Settings, seed: int, name: str) -> str:
     words = [f"{key.rpartition('.')[2]}={value}" for key, value in settings.items()]
     name = re.sub(r"[^A-Za-z0-9=._,+-]+", "-", ",".join(words)).lstrip(".-")
     if len(name) > _LONGEST:  # other names may begin in the same way
-        name = f"{name[:_LONGEST]}-{hashlib.sha256(','.join(words).encode()).hexdigest()[:8]}"
+        name = f"{name[:_LONGEST]}-{short_hash(','.join(words))}"
     return f"{name or 'base'},seed={seed}"
 
 

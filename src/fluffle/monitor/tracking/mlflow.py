@@ -7,7 +7,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from functools import partial
 
+os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"  # by default, MLflow sends usage data
 os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2")  # Fluffle itself repeats requests
 os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")  # stdout is for the summary
 
@@ -15,6 +17,7 @@ from mlflow import MlflowClient
 from mlflow.entities import Metric, Param
 from mlflow.exceptions import MlflowException
 
+from fluffle.base.names import distinct_names
 from fluffle.monitor.tracking.tracker import About, Point, scalars, without_credentials
 from fluffle.schemas import UserError
 
@@ -41,6 +44,7 @@ class MLflow:
             said = without_credentials(str(error))
             raise UserError(f"--mlflow: {' '.join(said.split())}") from None
         self._run = ""
+        self._tags: set[str] = set()
         self._last: dict[str, int] = {}
 
     def open(self, about: About) -> dict[str, int]:
@@ -68,11 +72,12 @@ class MLflow:
 
     def write(self, points: Sequence[Point]) -> None:
         """Log the points that MLflow does not have yet."""
-        named = [(_REFUSED.sub("_", p.tag), p) for p in points]
+        self._tags.update(point.tag for point in points)
+        names = distinct_names(self._tags, partial(_REFUSED.sub, "_"))
         metrics = [
-            Metric(name, p.value, round(p.at * 1000), p.step)
-            for name, p in named
-            if p.step > self._last.get(name, -1)
+            Metric(names[point.tag], point.value, round(point.at * 1000), point.step)
+            for point in points
+            if point.step > self._last.get(names[point.tag], -1)
         ]
         for start in range(0, len(metrics), _METRICS):
             self._client.log_batch(self._run, metrics=metrics[start : start + _METRICS])

@@ -8,11 +8,14 @@ tag. A resumed run adds another offline run with the same id.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any
+
+os.environ["WANDB_ERROR_REPORTING"] = "false"  # by default, errors and usage data are sent
 
 import wandb
 

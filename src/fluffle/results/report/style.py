@@ -15,13 +15,16 @@ from matplotlib.font_manager import FontProperties
 from matplotlib.textpath import TextPath
 from matplotlib.ticker import FuncFormatter
 
+from fluffle.results.report.fonts import FONT, choose_fonts, families_for, without_glyph_warnings
+
 
 class NotebookFigure(Figure):
     """A figure that any notebook can show, without pyplot's global state."""
 
     def savefig(self, fname: Any, **how: Any) -> None:
         """Save the figure in its own style, on white, with fonts that journals accept."""
-        with mpl.rc_context(RC):
+        choose_fonts(self)
+        with mpl.rc_context(RC), without_glyph_warnings():
             super().savefig(fname, **how)
 
     def _repr_png_(self) -> bytes:
@@ -54,7 +57,7 @@ HEAT = "viridis"
 #: Any, because the type of the keys depends on Matplotlib's version.
 RC: Any = {
     "font.family": "sans-serif",
-    "font.sans-serif": ["DejaVu Sans"],
+    "font.sans-serif": [FONT],
     "font.size": 8,
     "axes.titlesize": 9,
     "axes.titleweight": "bold",
@@ -149,9 +152,11 @@ def legend_above(
 
 def _width(text: str) -> float:
     """Returns the width of a legend's text in inches."""
-    font = FontProperties(family=RC["font.sans-serif"], size=RC["legend.fontsize"])
+    font = FontProperties(family=families_for(text), size=RC["legend.fontsize"])
     lines = [line for line in text.splitlines() if line.strip()]
-    return max((TextPath((0, 0), t, prop=font).get_extents().width / 72 for t in lines), default=0)
+    with without_glyph_warnings():
+        points = [TextPath((0, 0), line, prop=font).get_extents().width for line in lines]
+    return max(points, default=0) / 72
 
 
 def _wrapped(text: str, room: float) -> str:
@@ -163,7 +168,8 @@ def _wrapped(text: str, room: float) -> str:
 def save(figure: Figure, folder: Path, name: str) -> str:
     """Save ``name.svg`` and ``name.pdf``, always the same bytes; returns the SVG's text."""
     svg = folder / f"{name}.svg"
-    with mpl.rc_context(RC):
+    choose_fonts(figure)
+    with mpl.rc_context(RC), without_glyph_warnings():
         figure.savefig(svg, metadata={"Date": None})
         # The layout is final, and computing it again takes as long as drawing.
         figure.set_layout_engine("none")
