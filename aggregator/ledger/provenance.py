@@ -181,6 +181,16 @@ def _followed_by(stages: list[Stage], stage: Stage, files: CodeFiles, version: i
                 "The folder has no complete record of this run's code and data, so changes cannot "
                 "be noticed. The run continues with the present files."
             )
+        if (
+            stage.data.read_as == FIRST_RELEASE
+            and files
+            and not (stage.data.files or stage.data.parts)
+        ):
+            _log.warning(
+                "Release %s began this run. If separate workers use Fluffle's readers without "
+                'classes= and features=, add class_order="text" and, for tables, keep_index=True.',
+                FIRST_RELEASE,
+            )
         return [*stages, stage]
     kept: dict[str, Any] = {"since_version": last.since_version}
     if stage.code.keys() < last.code.keys():  # this machine does not have all files

@@ -125,6 +125,10 @@ def test_the_models_of_a_moved_sweep_are_built(runs: Path) -> None:
 def test_a_keras_model_is_built_with_and_without_its_data(runs: Path, tmp_path: Path) -> None:
     expected = EXPECTED["model of keras-virtual"]["weights"][0]
     assert digest_of(fl.load(runs / "keras-virtual", code=".").model.get_weights()) == expected
+    code, _, err = fluffle("export", runs / "keras-virtual", "--out", tmp_path / "m.keras")
+    assert code == 0, err
+    classes = json.loads((tmp_path / "m.names.json").read_text())["classes"]
+    assert classes == EXPECTED["model of keras-virtual"]["classes"]
     shutil.copy("visits.py", tmp_path)
     model = fl.load(runs / "keras-virtual", code=tmp_path).model
     assert digest_of(model.get_weights()) == expected

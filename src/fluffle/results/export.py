@@ -104,8 +104,8 @@ def export(
     with trying_to(f"write {path}"):
         path.parent.mkdir(parents=True, exist_ok=True)
         write(path)
-        if not metrics:
-            _write_names(folder, path)
+        if kind == "npz":
+            _write_names(path, last_stage(folder).data.of_model)
     return path
 
 
@@ -164,7 +164,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
 
         last_file, best_file = folder / f"model{suffix}", folder / f"best{suffix}"
         write(last_file, last)
-        _write_names(folder, last_file)
+        _write_names(last_file, last_stage(folder).data.of_model, task)
         if best is not None and best.version == last.version:
             shutil.copyfile(last_file, best_file)
         elif best is not None:
@@ -224,11 +224,19 @@ def _write_npz(path: Path, weights: Weights, state: Tensors | None) -> None:
         np.savez(file, **arrays)
 
 
-def _write_names(folder: Path, model: Path) -> None:
-    """Write the names of a model's columns and classes beside it, if the run knows any."""
-    facts = last_stage(folder).data.of_model
-    if facts is not None and (facts.columns or facts.classes):
+def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = None) -> None:
+    """Write the names of a model's columns and classes beside it, if any are known.
+
+    task: its own names are used if there are no facts.
+    """
+    from fluffle.worker.tasks.declared import names_of
+
+    if facts is not None:
         names = facts.model_dump(include={"columns", "classes", "units"})
+    else:
+        names = {key: names_of(getattr(task, key, None)) or () for key in ("columns", "classes")}
+        names["units"] = ()
+    if any(names.values()):
         text = json.dumps(names, indent=1, ensure_ascii=False) + "\n"
         model.with_suffix(".names.json").write_text(text, encoding="utf-8", errors="replace")
 
@@ -251,6 +259,7 @@ def _write_model(
 
     configure(1, weights.experiment.training.engine)
     from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.tasks.description import describe
     from fluffle.worker.tasks.registry import trying
 
     with plan_of_run(weights.folder, places) as plan:
@@ -260,14 +269,18 @@ def _write_model(
         from fluffle.worker.training.saving import save
 
         model = run_model(weights.folder, plan, places, weights.tensors, state)
-        facts = last_stage(weights.folder).data.parts.get("test()")
+        description = last_stage(weights.folder).data
+        facts = description.parts.get("test()")
         write = partial(save, model, plan, path, facts and facts.inputs)
         if task is None:
             write()
-            return
-        trying(task, write)
-        if state is None and _has_test_examples(task, facts):
+        else:
+            trying(task, write)
+        if task is not None and state is None and _has_test_examples(task, facts):
             trying(task, lambda: _write_confusion(model, plan, weights))
+            if not description.parts:  # an earlier release, or an aggregator without data
+                description = trying(task, partial(describe, task, description))
+        _write_names(path, description.of_model, task)
 
 
 def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
