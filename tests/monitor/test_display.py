@@ -11,6 +11,8 @@ from rich.console import Console
 
 from fluffle.base import logs
 from fluffle.monitor.display import Display, print_summary, readable
+from fluffle.worker.datasets import Source, cache
+from tests.worker.test_datasets import absent, good, recipe
 
 _log = logging.getLogger("fluffle.test")
 
@@ -62,9 +64,19 @@ def test_a_run_that_was_stopped_says_so_and_its_report_line_can_be_pasted(tmp_pa
     }
     # When a person sees it
     seen = io.StringIO()
-    print_summary(Console(file=seen, width=300), summary, folder)
-    # Then nothing is empty, and nothing of the name is missing or unquoted
+    print_summary(Console(file=seen, width=40), summary, folder)
+    # Then nothing is empty, and nothing of the name is missing, unquoted or on another line
     rows = dict(line.strip().split("  ", 1) for line in seen.getvalue().splitlines())
     assert rows["status"].strip() == "stopped"
     assert rows["run folder"].strip() == str(folder)
     assert rows["report"].strip() == f"fluffle report '{folder}'"
+
+
+def test_a_data_set_that_only_its_last_source_has_is_fetched_with_one_line(
+    said: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FLUFFLE_DATA", str(tmp_path))
+    sources = (Source("first", absent), Source("second", absent), Source("third", good))
+    with Display("run") as display:
+        cache.ensure(recipe(*sources), display.fetching)
+    assert said == ["fetching the data set small"]

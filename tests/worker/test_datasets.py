@@ -196,10 +196,9 @@ def test_the_first_source_with_the_right_bytes_is_kept_and_asked_only_once() -> 
     for _ in range(2):
         folder = cache.ensure(small, lambda what, done, total: said.append(what))
 
-    # Then the good one was asked once, and the others' failures were told
+    # Then the good one was asked once, and the user was not troubled with the others
     assert asked == ["good"]
-    assert "a: not there" in said
-    assert any(line.startswith("b: y_train does not match small: other values") for line in said)
+    assert set(said) == {"fetching the data set small"}
     stored = cache.open_dataset(folder)
     for field, array in SMALL.items():
         assert np.array_equal(getattr(stored, field), array)
@@ -395,7 +394,7 @@ def test_two_processes_that_load_mnist_at_once_fetch_it_once_and_both_get_it(hom
         assert out.splitlines()[-1] == "33.3184 78.6 [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]"
 
     # And only one of them fetched it
-    assert sorted("mnist: the Keras folder" in out for out, _ in results) == [False, True]
+    assert sorted("fetching the data set mnist" in out for out, _ in results) == [False, True]
 
     # And a third time nothing is fetched: not even a source is asked
     said: list[str] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import shutil
 import tempfile
@@ -23,6 +24,8 @@ from fluffle.worker.datasets.recipe import (
     Unavailable,
     sha256,
 )
+
+_log = logging.getLogger(__name__)
 
 #: If the recipe has no digests of the arrays, this file in the data set's folder contains them.
 _WRITTEN = "sha256.json"
@@ -109,20 +112,26 @@ def _replace(recipe: Recipe, target: Path, progress: Progress) -> None:
 
 
 def _first_good(recipe: Recipe, scratch: Path, target: Path, progress: Progress) -> Arrays:
+    # If one source works, the user does not need to know which others have failed.
+    def fetching(step: str, done: int, total: int | None) -> None:
+        if not done:
+            _log.debug("%s: %s", recipe.name, step)
+        progress(f"fetching the data set {recipe.name}", done, total)
+
     failures = []
     for number, source in enumerate(recipe.sources):
         folder = scratch / str(number)
         folder.mkdir()
-        progress(f"{recipe.name}: {source.name}", 0, None)
+        fetching(source.name, 0, None)
         try:
-            arrays = source.read(folder, progress)
+            arrays = source.read(folder, fetching)
             recipe.check(source.name, arrays)
             return arrays
         except Unavailable as error:
             failures.append(f"{source.name}: {error}")
         except UserError as error:
             failures.append(str(error))
-        progress(failures[-1], 0, None)
+        _log.debug(failures[-1])
     raise UserError(
         f"No source has {recipe.name} ({'; '.join(failures)}). Connect this machine to a package "
         f"index, or name a file that you have (fluffle data fetch {recipe.name} --from PATH), or "

@@ -14,7 +14,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
 
     from fluffle.aggregator.ledger.record import read_environments
     from fluffle.config.differences import not_defaults, shown
-    from fluffle.monitor.display import in_two_columns, readable, with_detail
+    from fluffle.monitor.display import print_in_two_columns, readable, with_detail
     from fluffle.results.run import Run
 
     run = Run(folder)
@@ -42,4 +42,4 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     for found in environments:
         packages = ", ".join(f"{k} {v}" for k, v in found.get("packages", {}).items())
         rows.append((f"since {found.get('since')}", f"Python {found.get('python')}, {packages}"))
-    Console(highlight=False).print(in_two_columns(rows))
+    print_in_two_columns(Console(highlight=False), rows)

@@ -144,7 +144,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fluffle.monitor.display import failed_client_rows, in_two_columns, with_detail
+    from fluffle.monitor.display import failed_client_rows, print_in_two_columns, with_detail
     from fluffle.monitor.standstill import why_rejected
 
     rejected = sum(run["updates_rejected"].values())
@@ -160,7 +160,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         ("best", None if run["best_version"] is None else f"version {run['best_version']}"),
         ("warning", run["warning"]),
     ]
-    console.print(in_two_columns(lines))
+    print_in_two_columns(console, lines)
     if run["sites"]:
         heads = ("site", "last seen", "trained from", "counted", "failed", "rejected")
         table = Table(*heads, box=None)
@@ -175,7 +175,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
 
 
 def _print_broker(console: Console, broker: dict[str, Any]) -> None:
-    from fluffle.monitor.display import in_two_columns
+    from fluffle.monitor.display import print_in_two_columns
 
     newest = broker["newest"]
     hidden = any(one.startswith("the newest model") for one in broker["unseen"])
@@ -204,7 +204,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
         ("rejected", _count(broker["rejected_kept"], "copies kept")),
         *[("not visible", one) for one in unseen],
     ]
-    console.print(in_two_columns(lines))
+    print_in_two_columns(console, lines)
 
 
 def _count(number: int | None, what: str) -> str:

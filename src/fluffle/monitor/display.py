@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TextIO
 
+from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.live import Live
 from rich.progress_bar import ProgressBar
@@ -44,13 +45,17 @@ def _stderr() -> TextIO:
     return os.fdopen(os.dup(2), "w", encoding=encoding, errors=ALIKE)
 
 
-def in_two_columns(rows: Iterable[tuple[str, str | None]]) -> Table:
-    """Returns a table of names and values for a terminal, without the names whose value is None."""
-    grid = Table.grid(padding=(0, 2))
-    for key, value in rows:
-        if value is not None:
-            grid.add_row(Text(key, "dim"), Text(value))  # users' names are not markup
-    return grid
+def print_in_two_columns(console: Console, rows: Iterable[tuple[str, str | None]]) -> None:
+    """Print names and values, without the names whose value is None.
+
+    Only the terminal breaks long lines, so users can copy commands and paths.
+    """
+    shown = [(name, value) for name, value in rows if value is not None]
+    width = max(cell_len(name) for name, _ in shown) + 2
+    for name, value in shown:
+        indented = value.replace("\n", "\n" + " " * width)
+        line = Text.assemble((set_cell_size(name, width), "dim"), indented)  # not read as markup
+        console.print(line, soft_wrap=True)
 
 
 class Display:
@@ -73,6 +78,7 @@ class Display:
             self._is_live = self.console.is_terminal
         self._history: deque[tuple[float, int, int]] = deque()
         self._last_line = -_LINE_EVERY_S
+        self._fetched = ""
 
     def __enter__(self) -> Display:
         form = self._until_exit.enter_context(logs.written_by(self.line))
@@ -112,7 +118,8 @@ class Display:
             grid = Table.grid(padding=(0, 2))
             grid.add_row(what, bar, human_bytes(done) if done else "")
             self._live.update(grid)
-        elif total is None or self._line_is_due():
+        elif what != self._fetched:
+            self._fetched = what
             _log.info(what)
 
     def _line_is_due(self) -> bool:
@@ -196,7 +203,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         ("model", next((str(path) for path in made if path.exists()), to_paste("export", folder))),
         ("report", to_paste("report", folder)),
     ]
-    console.print(in_two_columns(rows))
+    print_in_two_columns(console, rows)
 
 
 def failed_client_rows(failed: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
