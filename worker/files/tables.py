@@ -123,8 +123,8 @@ def read_csv(
         from fluffle.worker.files.unpacked import is_workbook, unpacked
         from fluffle.worker.files.workbooks import read_workbook
 
-        data = unpacked(file)
         named = [name for name in wanted.named if name not in source.cells_in_path(file)]
+        data = unpacked(file, named)
         if is_workbook(data):
             return read_workbook(str(file), data, named, sheet)
         if sheet is not None and file == Path(path):

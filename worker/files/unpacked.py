@@ -6,8 +6,10 @@ import bz2
 import gzip
 import io
 import lzma
+import re
 import zipfile
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import pyarrow as pa
@@ -52,15 +54,19 @@ BROKEN = (
 )
 
 
-def unpacked(file: Path) -> bytes:
+def unpacked(file: Path, wanted: Sequence[str]) -> bytes:
     """Returns the bytes of a table, unpacked if it is .gz, .bz2, .xz, .zst or a .zip with one file.
-    Raises: UserError if the bytes are neither text nor a workbook.
+
+    wanted: names of columns. Raises: UserError if the bytes are neither text nor a workbook.
     """
     data = file.read_bytes()
     try:
         data = _unpacked(str(file), data)
     except BROKEN as error:
         raise UserError(f"{file} cannot be unpacked: {error}") from None
+    first_line = data[: 1 << 16].partition(b"\n")[0].strip()
+    if {name.encode() for name in wanted} <= {*re.split(b"[,;\t|]", first_line)}:
+        return data  # the first column may have a name such as PAR1
     for starts, what in _OTHERS.items():
         if data.startswith(starts):
             raise UserError(f"{file} is not a text file with a table. It is {what}.")

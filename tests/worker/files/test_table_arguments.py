@@ -55,6 +55,10 @@ def test_features_without_a_name_or_in_hexadecimal(tmp_path: Path) -> None:
     assert "column 2 has no name" in data.doubts[0]
 
 
+def test_a_column_may_be_named_like_the_beginning_of_another_format(tmp_path: Path) -> None:
+    assert read(tmp_path, "PAR1,RDX,y\n1,2,0\n").columns == ("PAR1", "RDX")
+
+
 def test_the_user_decides_the_kind_of_target(tmp_path: Path) -> None:
     assert read(tmp_path, "a,y\n1,01\n1,10\n", target_kind="numbers").y.tolist() == [1, 10]
     assert read(tmp_path, "a,y\n1,01\n1,1\n").y.tolist() == [1, 1]
