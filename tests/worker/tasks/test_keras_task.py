@@ -399,3 +399,32 @@ def test_a_run_of_a_script_can_begin_with_a_saved_model(tmp_path: Path) -> None:
     for initial, says in ((saved, "initial must be a file"), (tmp_path / "half.keras", "damaged")):
         with pytest.raises(UserError, match=says):
             fl.run(task=task, initial=initial, **how)
+
+
+def test_a_stateful_forecaster_with_batches_of_one_learns(tmp_path: Path) -> None:
+    rows = np.lib.stride_tricks.sliding_window_view(np.sin(np.arange(68, dtype="float32") / 5), 9)
+    x = rows[:, :8, None].copy()
+    y = rows[:, 8].copy()
+
+    def forecaster() -> keras.Model:
+        recurrent = keras.layers.GRU(4, stateful=True)
+        model = keras.Sequential(
+            [keras.Input((8, 1), batch_size=1), recurrent, keras.layers.Dense(1)]
+        )
+        model.compile("sgd", "mse")
+        return model
+
+    run = fl.run(
+        task=fl.keras_task(forecaster, (x[:40], y[:40]), (x[40:], y[40:])),
+        clients=2,
+        versions=15,
+        strategy="fedavg",
+        mode="cohort",
+        optimizer="sgd",
+        learning_rate=0.05,
+        batch_size=1,
+        clock="virtual",
+        out=tmp_path / "run",
+    )
+    assert run.loss < y[40:].var() / 4
+    assert (run.folder / "model.keras").exists()

@@ -250,7 +250,7 @@ class Trainer(ModelTrainer):
             examples = self._measured_examples("dataset")
 
             def step(batch: Any, measured: bool, stage: Stage) -> Any:
-                return self._step(Batch(*examples.take(batch)), measured, stage)
+                return self._step(self._batch(examples, batch), measured, stage)
 
             def execution_of(measured: bool, stage: Stage) -> AnyExecution:
                 of_stage = partial(step, measured=measured, stage=stage)
@@ -305,6 +305,15 @@ class Trainer(ModelTrainer):
         with BUILDING:
             return kind(self.plan.training, self._parameters, changed)
 
+    def _batch(self, examples: Batches, selection: Any) -> Batch:
+        """Returns the selected examples. If the model has a fixed batch size, the graph knows it,
+        because the loop of a stateful layer must keep the shape of its state.
+        """
+        parts = examples.take(selection)
+        if self._whole is not None:
+            parts = tf.nest.map_structure(partial(_with_size, self._whole), parts)
+        return Batch(*parts)
+
     def _step(self, batch: Batch, measured: bool, stage: Stage) -> Any:
         """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
         values = [v.value for v in stage.trained(self._parameters)]
@@ -347,7 +356,7 @@ class Trainer(ModelTrainer):
             examples = self._measured_examples(part)
 
             def step(batch: Any) -> Any:
-                x, y, *_ = examples.take(batch)  # weights are only for training
+                x, y, _ = self._batch(examples, batch)  # weights are only for training
                 return self._loss(Batch(x, y), training=False)
 
             loop = Epochs(self._whole or EVALUATION_BATCH, self._whole is not None)
@@ -434,7 +443,7 @@ class Trainer(ModelTrainer):
             sums = [tf.Variable(tf.zeros(v.shape, v.dtype), trainable=False) for v in values]
 
             def step(batch: Any) -> Any:
-                taken = Batch(*examples.take(batch))
+                taken = self._batch(examples, batch)
                 with tf.GradientTape(watch_accessed_variables=False) as tape:
                     tape.watch(values)
                     loss = self._loss(taken, training=True)
@@ -458,6 +467,11 @@ class Trainer(ModelTrainer):
 
     def _results(self, loss: Any) -> dict[str, Any]:
         return {**self._model.get_metrics_result(), "loss": loss}
+
+
+def _with_size(size: int, tensor: Any) -> Any:
+    """Returns the tensor, with this known number of examples."""
+    return tf.ensure_shape(tensor, [size, *tensor.shape[1:]])
 
 
 def _flag() -> tf.Variable:
