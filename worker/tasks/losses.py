@@ -14,6 +14,7 @@ from fluffle.base.errors import nearest, printable
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import LossOrMetric
 from fluffle.worker.keras_internals import compiled_with
+from fluffle.worker.tasks.accuracy import binary_accuracy, default_accuracy, has_several_labels
 
 if TYPE_CHECKING:
     import keras
@@ -40,9 +41,11 @@ def compile_model(
 
     loss, metrics = loss_of(task, model), _said(task, model, "metrics")
     if metrics is None:
-        metrics = (_accuracy_for(loss, model),) if _classifies(loss) else ()
+        metrics = (default_accuracy(loss, model),) if "crossentropy" in _kind(loss) else ()
     if isinstance(metrics, str) or not hasattr(metrics, "__iter__"):
         metrics = (metrics,)
+    if re.search("binary(focal)?crossentropy|^bce$", _kind(loss)):
+        metrics = _each(partial(_for_binary_loss, task, model, loss), metrics)
     # If the model is already compiled, call Keras's own compile(). The model may have its own
     # compile(), which takes other arguments. All other changes that the model's own compile() has
     # made to the model remain.
@@ -56,14 +59,13 @@ def compile_model(
     )
 
 
-def _accuracy_for(loss: LossOrMetric, model: keras.Model) -> LossOrMetric:
-    """Returns the metric for the accuracy. Keras's own metric would compare logits with 0.5."""
-    import keras
-
-    shape = getattr(model, "output_shape", None)
-    if getattr(loss, "from_logits", False) and isinstance(shape, tuple) and shape[-1] == 1:
-        return keras.metrics.BinaryAccuracy(threshold=0.0, name="accuracy")
-    return "accuracy"
+def _for_binary_loss(
+    task: Task, model: keras.Model, loss: LossOrMetric, metric: LossOrMetric
+) -> LossOrMetric:
+    """Returns the metric. If examples have several labels, "accuracy" counts each label."""
+    if metric in ("accuracy", "acc") and has_several_labels(task, model):
+        return binary_accuracy(loss, metric)
+    return metric
 
 
 def loss_of(task: Task, model: keras.Model) -> LossOrMetric:
@@ -175,8 +177,9 @@ def _known(what: Any, kind: str, get: Any, module: Any) -> Any:
     return what
 
 
-def _classifies(loss: LossOrMetric) -> bool:
+def _kind(loss: LossOrMetric) -> str:
+    """Returns a loss's name in small letters and without _. Several losses have the name ""."""
     if isinstance(loss, dict | list | tuple):
-        return False  # it is not clear which output's accuracy to use
+        return ""  # it is not clear which output's accuracy to use
     name = getattr(loss, "name", None) or getattr(loss, "__name__", None) or str(loss)
-    return "crossentropy" in name.lower().replace("_", "")
+    return name.lower().replace("_", "")

@@ -13,6 +13,7 @@ from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.data import PartitionTable
 from fluffle.worker.engines.runtime import configure
+from fluffle.worker.tasks.losses import compile_model
 from fluffle.worker.tasks.task import Examples, Task
 from fluffle.worker.training.interface import Job
 
@@ -230,3 +231,34 @@ def test_an_output_without_a_loss_needs_no_target(by_name):
     expected = np.mean((((x @ kernel + bias) @ last_kernel + last_bias)[:, 0] - y) ** 2)
     assert trainer.evaluate(trained)[0]["loss"] == pytest.approx(expected, rel=1e-3, abs=1e-5)
     assert expected < np.var(y) / 2
+
+
+def accuracy_of(y: Any, outputs: Any, loss: Any, metrics: Any = None) -> float:
+    """The accuracy of a model that returns its inputs, which are these outputs."""
+    examples = Examples(np.array(outputs, np.float32), np.array(y, np.float32))
+    members = {
+        "loss": loss,
+        "metrics": metrics,
+        "model": lambda self: keras.Sequential(
+            [keras.Input((3,)), layers.Dense(3, kernel_initializer="identity")]
+        ),
+        "dataset": lambda self: examples,
+    }
+    task = changed(**members)
+    model = task.model()
+    compile_model(task, model)
+    return float(model.evaluate(*examples, verbose=0, return_dict=True)["accuracy"])
+
+
+@pytest.mark.parametrize("metrics", [None, ["accuracy"]])
+def test_the_accuracy_of_several_labels_counts_each_label(metrics: Any) -> None:
+    y = [[1, 1, 0], [0, 0, 0]]
+    probabilities = [[0.6, 0.9, 0.1], [0.1, 0.2, 0.7]]
+    assert accuracy_of(y, probabilities, "binary_crossentropy", metrics) == pytest.approx(5 / 6)
+    of_logits = keras.losses.BinaryCrossentropy(from_logits=True)
+    assert accuracy_of(y, [[0.2, 3, -1], [-1, -2, -0.1]], of_logits, metrics) == 1
+
+
+def test_one_hot_labels_with_a_binary_loss_count_each_example() -> None:
+    y = [[1, 0, 0], [0, 1, 0]]
+    assert accuracy_of(y, [[0.4, 0.1, 0.1], [0.4, 0.1, 0.1]], "binary_crossentropy") == 0.5
