@@ -90,6 +90,9 @@ def read_npz(
     ]
     if data.clients:
         facts.append(f"{several(len(data.clients), 'client')} by {client or 'file'}")
+    for name, array in ((first.name_x, data.x), (first.name_y, data.y)):
+        if array.dtype.kind not in "biufSU":
+            doubts.append(f"{name} has dtype {array.dtype}. Convert it to real numbers to train")
     shown = shortened([*doubts, *data.doubts_about_scale()])
     understood = line(path.resolve().name, [*facts, *shown], passed_over(left_out))
     return replace(data, understood=understood, doubts=shown)

@@ -86,6 +86,7 @@ def test_one_npz_file_with_names_of_clients_or_without(tmp_path: Path) -> None:
     path = save_npz(tmp_path / "all.npz", x=[1j, 2j], y=[0, 1], who=days)
     data = read_npz(path, client="who")
     assert (data.x.tolist(), data.clients) == ([1j, 2j], ("2024-01-01", "2024-01-02"))
+    assert data.doubts == ("x has dtype complex128. Convert it to real numbers to train",)
     path = save_npz(tmp_path / "all.npz", x=np.arange(3), y=[0, 1, 0], who=[2.0, np.nan, 1])
     with pytest.raises(UserError, match="in the array who, example 1 has the value 'nan'"):
         read_npz(path, client="who")
