@@ -108,7 +108,9 @@ class Collector(http.server.BaseHTTPRequestHandler):
 server = http.server.HTTPServer(("127.0.0.1", 0), Collector)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://127.0.0.1:{server.server_port}"
-train("--clock", "real")
+from fluffle.broker.trace_settings import traced
+with traced("aggregator", "alone") as tracing:  # fluffle run has no traces
+    tracing.start("turn").end()
 assert received
 """,
 }
