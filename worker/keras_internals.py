@@ -85,3 +85,8 @@ def clear_losses(model: keras.Model) -> None:
 def statistics_shape_of(layer: keras.layers.Normalization) -> Sequence[int]:
     """Returns the shape in which the layer applies its mean and variance to inputs."""
     return list(layer._broadcast_shape)
+
+
+def replace_function(metric: LossOrMetric, function: LossOrMetric) -> None:
+    """Make a ``MeanMetricWrapper`` take the mean of another function of (targets, predictions)."""
+    metric._fn = function

@@ -24,6 +24,7 @@ from fluffle.schemas import Plan
 from fluffle.schemas.tensors import group, named
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.tasks.task import Examples
 from fluffle.worker.training.interface import Job
 from tests.marks import deeper
 from tests.worker.engines.gpu_tasks import DTYPES, Images, Stream, Tokens, plan_of
@@ -142,6 +143,9 @@ def test_xla_trains_as_a_cpu_does_and_every_operation_has_a_kernel(
     trainer = check_same(plan_of(task, {"training": training}, count=300), gpu)
     for function, _ in (trainer._training, *trainer._measuring.values()):
         assert not without_kernel(function)
+        # TensorFlow would copy floats that are read as int32 to the host.
+        casts = [node.attr for node in nodes_of(function) if node.op == "Bitcast"]
+        assert not any(cast["T"].type == tf.float32.as_datatype_enum for cast in casts)
     assert is_compiled(trainer._training[1])
     assert is_compiled(trainer._measuring["test"][1])
 
@@ -151,6 +155,29 @@ def test_scaffolds_gradient_is_that_of_a_cpu() -> None:
     plan = plan_of(Images, {"training": {"optimizer": "sgd", "learning_rate": 0.1}})
     trainer = check_same(plan.model_copy(update={"asks": "control-variate-I"}), FULL)
     assert not without_kernel(trainer._full_gradient[0])
+
+
+@pytest.mark.parametrize("one_hot", [False, True])
+def test_the_accuracy_of_masked_sequences_is_that_of_keras(one_hot: bool) -> None:
+    class Sequences(Tokens):
+        loss = "categorical_crossentropy" if one_hot else "sparse_categorical_crossentropy"
+        metrics = ("accuracy",)
+
+        def model(self) -> keras.Model:
+            embedding = keras.layers.Embedding(200, 3, mask_zero=True)
+            tokens = keras.Input((35,), dtype="int32")
+            return keras.Sequential([tokens, embedding, keras.layers.Dense(3, "softmax")])
+
+        def dataset(self) -> Examples:
+            x, _ = super().dataset()
+            return Examples(x, np.eye(3, dtype="float32")[x % 3] if one_hot else x % 3)
+
+        test = dataset
+
+    plan = plan_of(Sequences)
+    on_cpu, on_gpu = Trainer(plan), Trainer(plan, ROOMY)
+    base = on_cpu.initial()
+    assert on_gpu.evaluate(base)[0] == pytest.approx(on_cpu.evaluate(base)[0], abs=1e-5)
 
 
 def test_a_stream_trains_as_on_a_cpu() -> None:

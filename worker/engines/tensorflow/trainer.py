@@ -24,6 +24,7 @@ from fluffle.worker.engines.tensorflow.batches import Batches, size_of
 from fluffle.worker.engines.tensorflow.epochs import AnyExecution, Epochs
 from fluffle.worker.engines.tensorflow.execution import Execution
 from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu, gpu_in_use
+from fluffle.worker.engines.tensorflow.gpu_accuracy import keep_accuracy_on_gpu
 from fluffle.worker.engines.tensorflow.gpu_batches import batches_for
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution, xla_obstacle
 from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
@@ -396,6 +397,8 @@ class Trainer(ModelTrainer):
         examples = self._examples(part)
         x, y = examples.first(self._whole or 1)
         self._model.compute_metrics(None, y, self._model(self.task.preprocess(x)))
+        if self._gpu is not None:
+            keep_accuracy_on_gpu(self._model)
         return examples
 
     def _assign(self, weights: list[Any], seeds: Any = None) -> None:
