@@ -164,3 +164,11 @@ def _small(folder: Path, versions: int) -> tuple[object, ...]:
 
 def _at(node: Node, federation: str) -> tuple[str, ...]:
     return "--broker", node.url, "--federation", federation
+
+
+def test_a_worker_that_requires_a_gpu_does_not_train_on_the_cpu(
+    start: Start, rabbitmq: Node, federation: str
+) -> None:
+    worker = start("worker", "--broker", rabbitmq.url, "--federation", federation, "--require-gpu")
+    assert worker.wait() == 2, worker.output
+    assert "a GPU is required" in worker.output

@@ -65,6 +65,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger. Raises: UserError."""
     from fluffle.aggregator.ledger.decline import decline_of
     from fluffle.aggregator.ledger.failed_clients import failed_clients
+    from fluffle.aggregator.ledger.record import trained_on
     from fluffle.aggregator.ledger.view import facts, opened
     from fluffle.monitor.decline import decline_warning
     from fluffle.monitor.live.reading import glimpse_in
@@ -95,6 +96,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         "failed_clients": [asdict(client) for client in failed],
         "dropouts": now.dropouts,
         "metrics": now.of_model,
+        "trained_on": trained_on(folder),
         "best_version": best[0] if best else None,
         "warning": decline_warning(asdict(decline) if decline else None, folder),
         "folder_bytes": sum(_sizes_in(folder)),
@@ -133,6 +135,7 @@ def of_broker(url: str, federation: str) -> dict[str, Any]:
         and {
             **{"run_id": live.run_id, "status": live.ended or "running", "host": live.host},
             **{"version": live.version, "of_versions": live.of_versions, "at": live.at},
+            "trained_on": sorted({worker.trained_on for worker in live.present} - {""}),
             "waits": why_nobody_leads("stopped", None)
             if view.led is False and live.ended in ("", "stopped")
             else why_it_waits(live),
@@ -155,6 +158,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         ("updates", f"{run['updates_counted']} counted, {rejected} rejected"),
         ("lost", f"{run['failures']} failures, {run['dropouts']} dropouts"),
         *failed_client_rows(run["failed_clients"]),
+        ("trained on", ", ".join(run["trained_on"]) or None),
         ("disk", f"{human_bytes(run['folder_bytes'])}, {human_bytes(run['free_bytes'])} free"),
         *[(name, f"{value:.4g}") for name, value in run["metrics"].items()],
         ("best", None if run["best_version"] is None else f"version {run['best_version']}"),
@@ -190,6 +194,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
         state += [("waits", live["waits"])] if live["waits"] else []
         where = f"{live['version']} of {live['of_versions']}"
         state.append(("version", f"{where}, reported {_ago(live['at'])} by host {live['host']}"))
+        state.append(("trains on", ", ".join(live["trained_on"]) or None))
     unseen = list(broker["unseen"])
     for code, why in _WHY_UNSEEN.items():
         if names := [one.partition(" (")[0] for one in unseen if f"({code}" in one]:

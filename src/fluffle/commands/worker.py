@@ -38,6 +38,9 @@ def worker(
     simulate_devices: Annotated[
         bool, typer.Option("--simulate-devices", envvar="FLUFFLE_SIMULATE_DEVICES")
     ] = False,
+    require_gpu: Annotated[
+        bool, typer.Option("--require-gpu", envvar="FLUFFLE_REQUIRE_GPU")
+    ] = False,
     connect_timeout: float | None = None,
     metrics_port: options.MetricsPort = None,
     metrics_address: str = "127.0.0.1",
@@ -61,11 +64,15 @@ def worker(
         exist, Fluffle creates it.
     simulate_devices: Simulate the devices that the experiment describes in [devices]: delays, lost
     turns and attacks. Not for sites.
+    require_gpu: End with an error instead of training on the CPU.
     connect_timeout: When the worker starts, it tries to connect for this many seconds. Default: 30
     seconds; for a site, there is no limit.
     """
+    from fluffle.worker.engines.hardware import REQUIRE_GPU, take_card
     from fluffle.worker.services.client_state import ClientStates, state_folder
 
+    if require_gpu:
+        os.environ[REQUIRE_GPU] = "1"
     if lanes and slots > 1:
         raise UserError(
             "--lanes already sets how many clients train at the same time. Remove --slots."
@@ -120,6 +127,7 @@ def worker(
 
     engine = ENGINES_WITH_LANES[0] if lanes else None
     slots = lanes or slots
+    take_card(state_folder())
     options.use_task(task, data, slots)
     name = name or default_name("worker")
     timeout = 30.0 if connect_timeout is None else connect_timeout

@@ -38,6 +38,8 @@ from fluffle.schemas import UserError
 from fluffle.sweeps.halving import score
 from fluffle.sweeps.plan import Cell, SweepPlan, load_plan
 from fluffle.sweeps.standings import FAILED, has_ended, has_failed
+from fluffle.worker.engines.hardware import take_card
+from fluffle.worker.services.client_state import state_folder
 from fluffle.worker.tasks.origins import log as of_files
 
 _log = logging.getLogger(__name__)
@@ -250,6 +252,7 @@ def main() -> None:
     parent = int(os.environ.get("FLUFFLE_SWEEP_PARENT", "0"))
     end_with(parent, lambda: signal.raise_signal(signal.SIGTERM))
     with logs.installed("info", "text"):
+        take_card(state_folder())
         try:
             stopped = work(
                 folder,
