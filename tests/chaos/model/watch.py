@@ -177,7 +177,9 @@ class Watch:
                 for (sha,) in ledger.query("SELECT weights_sha256 FROM versions ORDER BY version")
             ]
             cohort = self._world.setting.experiment.participation.mode == "cohort"
-            for text in [*verify(ledger), *doubts(self._world.folder, cohort=cohort)]:
+            # The sceptic assumes that two trainings of a cohort's turn give the same update.
+            alike = cohort and self._world.bad_client is None
+            for text in [*verify(ledger), *doubts(self._world.folder, cohort=alike)]:
                 self.violated(text)
             self._sent = self._all_sent()
             checks = (self._ending, self._accounting, self._sites, self._chains, self._replay)
