@@ -207,7 +207,8 @@ class Leader:
         too little space.
         """
         if self._experiment.aggregation.keep_updates:
-            expected, rules = self.coordinator.buffer.expected, self.coordinator.admission.rules
+            expected = self.coordinator.buffer.expected
+            rules = self.coordinator.admission.rules
             update = transforms.sent_spec(rules.steps, expected, rules.code)
             kept = self._ledger.kept()
             _log.info(room_for_updates(self._experiment, self._ledger.folder, update, *kept))
@@ -258,7 +259,8 @@ class Leader:
             # yet.
             self.pause()
             seen_in = "ledger"
-        since_ns, started = time.time_ns(), time.perf_counter()
+        since_ns = time.time_ns()
+        started = time.perf_counter()
         effects = self.coordinator.on_update(message, seen_in, self._clock())
         self._timed("fold", started)
         if self._traces is not None:
@@ -303,7 +305,8 @@ class Leader:
         if isinstance(effect, Hold):
             self._hold(effect.update_id, _of(delivery))
             return
-        ledger, elapsed_s = self._ledger, self.coordinator.elapsed_s(self._clock())
+        ledger = self._ledger
+        elapsed_s = self.coordinator.elapsed_s(self._clock())
         match effect:
             case Duplicate():
                 again = _of(delivery).delivery_count > 0
@@ -312,7 +315,8 @@ class Leader:
             case Reject(_, reason):
                 self._reject(_of(delivery), reason)
             case RecordFailure(failure, asked):
-                again, sender = _of(delivery).delivery_count > 0, _sender(_of(delivery))
+                again = _of(delivery).delivery_count > 0
+                sender = _sender(_of(delivery))
                 ledger.record_failure(failure, asked, again, sender)
                 self._port.ack([_of(delivery)])
                 said = f"client {failure.client} failed: {one_line(failure.reason)}"
@@ -372,7 +376,8 @@ class Leader:
     def _reject(self, delivery: Delivery, reason: str, detail: str = "") -> None:
         envelope = delivery.envelope
         again = delivery.delivery_count > 0
-        sha256, sender = _sha256(envelope), _sender(delivery)
+        sha256 = _sha256(envelope)
+        sender = _sender(delivery)
         self._ledger.record_rejection(
             sha256, envelope.message_id, reason, again, sender, self._traffic(delivery)
         )
@@ -404,7 +409,8 @@ class Leader:
         return Traffic(1, delivery.envelope.size, self._fetched_bytes)
 
     def _publish(self, model: GlobalModel) -> None:
-        envelope, self._ahead = self._ahead, None
+        envelope = self._ahead
+        self._ahead = None
         if envelope is None or envelope.content is not model:
             envelope = self._envelope(model)
         if model.asks_for_weights:

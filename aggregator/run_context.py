@@ -52,5 +52,6 @@ class RunContext:
         """Returns the id for a new run. A run that already exists in the folder keeps its own
         id.
         """
-        name, at = self.experiment.experiment.name, time.strftime("%Y%m%d-%H%M%S")
+        name = self.experiment.experiment.name
+        at = time.strftime("%Y%m%d-%H%M%S")
         return self.run_id or f"{name}-{at}-{secrets.token_hex(2)}"

@@ -29,6 +29,7 @@ from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.messages import order
+from fluffle.schemas.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +67,7 @@ class AggregatorService:
         if run.experiment.training.engine == "auto":
             raise UserError(
                 "training.engine = 'auto' works only with fluffle run, which starts the workers. "
-                "Set training.engine to tensorflow or jax."
+                f"Set training.engine to {' or '.join(ENGINE_NAMES)}."
             )
         self.experiment = run.experiment
         self.folder = run.folder
@@ -237,7 +238,8 @@ class AggregatorService:
         newest = self._port.latest_model()
         if self._waited and newest is not None:
             self._check_led(newest.model())
-        run_id, clock = self._run.new_run_id(), self._run.clock
+        run_id = self._run.new_run_id()
+        clock = self._run.clock
         has_changes = ledger.check_continues(replace(self._run, experiment=experiment))
         if not ledger.open_run(experiment, run_id, started, clock, self._run.code):
             if has_changes:
@@ -276,7 +278,8 @@ class AggregatorService:
         )
 
     def _lead_run(self, newest: Envelope | None) -> Leader:
-        ledger, experiment = self._ledger, self.experiment
+        ledger = self._ledger
+        experiment = self.experiment
         run_id = ledger.meta["run_id"]
         self._begin_epoch(run_id, newest)
         run = RunStamp(
@@ -318,7 +321,8 @@ class AggregatorService:
 
     def _selector(self) -> Selector:
         """Returns a new selector, which has received no versions yet. Raises: UserError."""
-        experiment, devices = self.experiment, self.experiment.devices
+        experiment = self.experiment
+        devices = self.experiment.devices
         if self._arrival is None and devices is not None and devices.effective("availability"):
             _log.info(
                 "Under the real clock, unavailable clients also get turns. These turns wait until "

@@ -198,7 +198,8 @@ def of_strategy(value: Any, info: ValidationInfo) -> Any:
     name = value.get("strategy", "paced")
     if not isinstance(name, str):
         return value
-    table, stored = keys_of(name), info.context == STORED
+    table = keys_of(name)
+    stored = info.context == STORED
     kept = {}
     for key, given in value.items():
         if key not in table.model_fields:

@@ -150,7 +150,8 @@ def packed(
 
     most: the largest number of tensors. Raises: as ``pack``.
     """
-    start, size = _packed_head(head, tensors, most), _data_bytes(tensors)
+    start = _packed_head(head, tensors, most)
+    size = _data_bytes(tensors)
     yield start + b"\xc6" + size.to_bytes(4, "big")
     end = 0
     for array in tensors.values():
@@ -263,7 +264,8 @@ class _Reader:
     """Reads a view of bytes like a file. ``io.BytesIO`` would copy the view."""
 
     def __init__(self, view: memoryview) -> None:
-        self._view, self._at = view, 0
+        self._view = view
+        self._at = 0
 
     def read(self, size: int) -> bytes:
         """Returns the next bytes."""
@@ -292,7 +294,8 @@ def _table(unpacker: Any, most: int) -> list[_Entry]:
     for _ in range(count):
         if unpacker.read_array_header() != 3:
             raise DecodeError("a tensor's entry is not [name, dtype, shape]")
-        name, dtype = unpacker.unpack(), unpacker.unpack()
+        name = unpacker.unpack()
+        dtype = unpacker.unpack()
         rank = unpacker.read_array_header()
         if rank > MAX_RANK:
             raise DecodeError(f"a tensor has {rank} dimensions, but at most {MAX_RANK} are allowed")

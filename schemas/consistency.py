@@ -84,7 +84,8 @@ def _check_names(experiment: Experiment) -> None:
 
 
 def _check_residents(experiment: Experiment) -> None:
-    residents, clients = experiment.residents, experiment.task.clients
+    residents = experiment.residents
+    clients = experiment.task.clients
     if experiment.partition.noise and residents:
         raise ValueError(
             "partition.noise is for simulated clients, but sites (participation.residents) have "
@@ -133,7 +134,9 @@ def _check_personal(experiment: Experiment) -> None:
 
 
 def _check_quorum(experiment: Experiment, stored: bool) -> None:
-    aggregation, quorum, residents = experiment.aggregation, experiment.quorum, experiment.residents
+    aggregation = experiment.aggregation
+    quorum = experiment.quorum
+    residents = experiment.residents
     most = experiment.in_flight
     if quorum > most:
         cohort = experiment.participation.mode == "cohort"
@@ -159,7 +162,8 @@ def _check_quorum(experiment: Experiment, stored: bool) -> None:
 
 
 def _check_training(experiment: Experiment, stored: bool) -> None:
-    training, strategy = experiment.training, experiment.aggregation.strategy
+    training = experiment.training
+    strategy = experiment.aggregation.strategy
     check_algorithm(experiment)
     _check_steps(experiment)
     if training.algorithm == "fedrep":
@@ -200,7 +204,8 @@ def _check_steps(experiment: Experiment) -> None:
 
 
 def _check_stragglers(experiment: Experiment) -> None:
-    devices, epochs = experiment.devices, experiment.training.epochs
+    devices = experiment.devices
+    epochs = experiment.training.epochs
     low, high = (devices and devices.straggler_epochs) or (1, epochs)
     if not low <= high <= epochs:
         raise ValueError(

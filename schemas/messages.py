@@ -296,7 +296,8 @@ class UnmaskRequest(Message):
         """Returns the updates whose masks are requested. Raises: DecodeError."""
         try:
             names = self.tensors["members/names"].tobytes().decode().split("\n")
-            weights, seals = self.tensors["members/weights"], self.tensors["members/seals"]
+            weights = self.tensors["members/weights"]
+            seals = self.tensors["members/seals"]
             if weights.dtype != np.int64 or seals.dtype != np.uint8:
                 raise DecodeError("the weights must be int64, and the seals uint8")
             shapes = [(len(names), size) for size in (SEAL_BYTES, SIGNED_SEAL_BYTES)]
@@ -388,8 +389,14 @@ FromWorker = ClientUpdate | ClientFailed | Evaluation
 TYPES: Mapping[str, type[Message]] = {
     cls.type: cls
     for cls in (
-        *(GlobalModel, Assignment, ClientUpdate, ClientFailed, Evaluation, Event),
-        *(UnmaskRequest, Masks),
+        GlobalModel,
+        Assignment,
+        ClientUpdate,
+        ClientFailed,
+        Evaluation,
+        Event,
+        UnmaskRequest,
+        Masks,
     )
 }
 

@@ -11,7 +11,8 @@ from typing import Any
 from pydantic import BaseModel
 
 #: The releases that stored no description of the data, and whose readers had other defaults.
-FIRST_RELEASE, SECOND_RELEASE = "0.1.0", "0.2.0"
+FIRST_RELEASE = "0.1.0"
+SECOND_RELEASE = "0.2.0"
 #: The largest number of names in a message.
 _MAX_NAMES = 12
 
@@ -38,7 +39,8 @@ class ExampleFacts(BaseModel, frozen=True):
     def change_to(self, now: ExampleFacts) -> str | None:
         """Returns the most important difference as a part of a sentence; None if there is none."""
         for what in ("columns", "classes", "clients", "units"):
-            before, after = getattr(self, what), getattr(now, what)
+            before = getattr(self, what)
+            after = getattr(now, what)
             if before and after and before != after:
                 return _change_of_names(what, before, after)
         if self.fingerprint == now.fingerprint:
@@ -93,7 +95,8 @@ class Stage(BaseModel, frozen=True):
 
 
 def _change_of_names(what: str, before: Sequence[str], after: Sequence[str]) -> str:
-    old_names, new_names = set(before), set(after)
+    old_names = set(before)
+    new_names = set(after)
     if added := [name for name in after if name not in old_names]:
         return f"has new {what} ({_some(added)})"
     if missing := [name for name in before if name not in new_names]:

@@ -14,7 +14,8 @@ from fluffle.aggregator.strategies.stability import instability
 ACCURACY_DROP = 0.05
 #: A loss is much worse if it is above the best loss by the first share of the best loss, and by the
 #: second share of the run's progress. Without the second, losses near 0 would always be much worse.
-LOSS_RISE, PROGRESS_LOST = 0.5, 0.05
+LOSS_RISE = 0.5
+PROGRESS_LOST = 0.05
 
 _OTHER_CAUSES = (
     "training.learning_rate may be too high, the model may overfit, or a client may send bad "

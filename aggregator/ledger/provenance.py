@@ -30,7 +30,9 @@ from fluffle.schemas.provenance import FIRST_RELEASE, SECOND_RELEASE, DataDescri
 
 _log = logging.getLogger(__name__)
 
-PROVENANCE, CODE, ARCHITECTURE = "provenance.json", "code", "architecture.json"
+PROVENANCE = "provenance.json"
+CODE = "code"
+ARCHITECTURE = "architecture.json"
 FILES = (PROVENANCE, CODE, ARCHITECTURE)
 #: How the user continues in spite of a change.
 ACCEPT = "--accept-changes (in Python: accept_changes=True)"

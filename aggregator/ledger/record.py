@@ -28,7 +28,8 @@ from fluffle.base.toml_text import to_toml
 from fluffle.schemas import Experiment
 from fluffle.schemas.device_tables import HARDWARE_COLUMNS, TRACE_COLUMNS, rows_of
 
-EXPERIMENT, ENVIRONMENT = "experiment.toml", "environment.json"
+EXPERIMENT = "experiment.toml"
+ENVIRONMENT = "environment.json"
 #: The keys of [devices] that name a table's file. Each key has two values: the file in the run
 #: folder to which the table is copied, and the table's columns.
 TABLES = {
@@ -38,11 +39,23 @@ TABLES = {
 FILES = (EXPERIMENT, ENVIRONMENT, *(name for name, _ in TABLES.values()))
 #: Packages that can change results.
 _PACKAGES = (
-    *("fluffle", "numpy", "ml-dtypes", "msgpack", "pydantic", "pika", "keras", "tensorflow"),
-    *("tensorflow-cpu", "jax", "torch", "scikit-learn", "dp-accounting"),
+    "fluffle",
+    "numpy",
+    "ml-dtypes",
+    "msgpack",
+    "pydantic",
+    "pika",
+    "keras",
+    "tensorflow",
+    "tensorflow-cpu",
+    "jax",
+    "torch",
+    "scikit-learn",
+    "dp-accounting",
 )
 #: The longest name of a device, and the most devices in one entry. Workers are not trusted.
-MAX_DEVICE_NAME, _MAX_DEVICES = 100, 32
+MAX_DEVICE_NAME = 100
+_MAX_DEVICES = 32
 _TRAINED_ON = "trained_on"
 _WRITING = threading.Lock()
 

@@ -35,9 +35,11 @@ def difference_of(began: Experiment, given: Experiment) -> str | None:
     """Returns the first key that differs between two experiments although it must not change during
     a run. Returns None if there is no such key.
     """
-    stored, wanted = began.model_dump(mode="json"), given.model_dump(mode="json")
+    stored = began.model_dump(mode="json")
+    wanted = given.model_dump(mode="json")
     for name in wanted:
-        before, now = stored.get(name) or {}, wanted[name] or {}
+        before = stored.get(name) or {}
+        now = wanted[name] or {}
         if before == now:
             continue
         if isinstance(before, list) or isinstance(now, list):  # [[update]]: steps in order

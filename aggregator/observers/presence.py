@@ -17,7 +17,8 @@ _log = logging.getLogger(__name__)
 
 #: The log gets at most ``LINES`` lines in ``EVERY_S`` seconds, and one more line with the number of
 #: omitted lines.
-LINES, EVERY_S = 10, 30.0
+LINES = 10
+EVERY_S = 30.0
 #: The time in seconds within which a worker that receives turns should join or answer.
 SILENT_S = 60.0
 #: The number of names that are remembered. A real federation has fewer names, but an attacker may
@@ -96,7 +97,8 @@ class Presence:
             if self._slots.pop(event.worker, None) is not None:
                 self._tell(f"worker {event.worker} left")
         elif event.worker in self._slots or len(self._slots) < MAX_REMEMBERED:
-            slots, before = event.slots or 1, self._slots.pop(event.worker, None)
+            slots = event.slots or 1
+            before = self._slots.pop(event.worker, None)
             self._slots[event.worker] = slots
             if device:
                 self.trained_on[event.worker] = device
@@ -104,7 +106,8 @@ class Presence:
             if event.kind == "training" and event.client is not None and has_room:
                 self._trainers[event.client] = event.worker, self._clock()
             if before != slots:
-                self._tell(f"worker {event.worker} joined ({slots} slot{'s' * (slots > 1)})")
+                noun = "slots" if slots > 1 else "slot"
+                self._tell(f"worker {event.worker} joined ({slots} {noun})")
 
     def watch(self, takers: int | None, turns: int = 0) -> None:
         """Log once if no worker is connected, or if workers receive turns but send nothing.
@@ -148,7 +151,9 @@ class Presence:
                     f"Workers joined or left {self._more} more times. The log does not show these "
                     f"events. {here}."
                 )
-            self._since, self._lines, self._more = self._clock(), 0, 0
+            self._since = self._clock()
+            self._lines = 0
+            self._more = 0
 
     def _tell(self, text: str) -> None:
         self.flush()

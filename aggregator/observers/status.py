@@ -62,11 +62,16 @@ class StatusObserver(Observer):
 
     def now(self) -> RunStatus:
         """Returns the present state of the run."""
-        coordinator, presence, now = self._coordinator, self._presence, self._run.now()
-        experiment, held = coordinator.experiment, coordinator.buffer.held
-        turns, pooled = coordinator.turns.open, experiment.task.clients > 0
+        coordinator = self._coordinator
+        presence = self._presence
+        now = self._run.now()
+        experiment = coordinator.experiment
+        held = coordinator.buffer.held
+        turns = coordinator.turns.open
+        pooled = experiment.task.clients > 0
         filled, goal = _filling(experiment, held)
-        evaluated, trouble = coordinator.evaluated, self._port.waits()
+        evaluated = coordinator.evaluated
+        trouble = self._port.waits()
         return RunStatus.model_construct(
             run_id=coordinator.run.run_id,
             epoch=coordinator.run.epoch,

@@ -30,7 +30,8 @@ def custom_strategy(name: str, folder: Path, parameters: Mapping[str, Any]) -> S
     made = STRATEGY.load(name, folder)
     if not inspect.isclass(made):
         raise UserError(f"The strategy {name} is not a class.")
-    path, class_name = user_code.file_of(made), made.__name__
+    path = user_code.file_of(made)
+    class_name = made.__name__
     missing = [verb for verb in ("init", "accept", "step") if not _defines(made, verb)]
     if missing:
         raise UserError(

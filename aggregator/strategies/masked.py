@@ -39,8 +39,10 @@ from fluffle.schemas.secure import run_scale
 from fluffle.schemas.steps import Noise
 from fluffle.schemas.tensors import FROZEN, Spec
 
-_TOTAL, _SEALS = "buffer/masked/total", "buffer/masked/seals"
-_WEIGHTS, _SHARES = "buffer/masked/weights", "buffer/masked/shares"
+_TOTAL = "buffer/masked/total"
+_SEALS = "buffer/masked/seals"
+_WEIGHTS = "buffer/masked/weights"
+_SHARES = "buffer/masked/shares"
 _CLOSED = "buffer/masked/closed"
 
 
@@ -65,7 +67,8 @@ class Masked(Wrapper):
         """Returns the strategy, wrapped for secure aggregation if the experiment has
         ``[secure_aggregation]``.
         """
-        table, aggregation = experiment.secure_aggregation, experiment.aggregation
+        table = experiment.secure_aggregation
+        aggregation = experiment.aggregation
         if table is None:
             return inner
         by_examples = getattr(aggregation, "weighting", "uniform") == "examples"

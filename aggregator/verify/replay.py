@@ -162,7 +162,8 @@ def _replay(
             state = _folded(strategy, state, updates, experiment)
             state = strategy.step(with_evaluations(strategy, state, ledger.heard(version)))
         _compare(ledger, done, version, sha256, file, model_of(state))
-        done.versions += version > 0
+        if version > 0:
+            done.versions += 1
     buffer_file = ledger.meta.get("buffer_file")
     if versions and buffer_file and not ledger.has_moved_on():
         updates = _updates(ledger, done, "u.disposition = 'buffered'")
@@ -269,6 +270,8 @@ def _distance(a: Tensors, b: Tensors) -> float:
 
 
 def _apart(a: Array, b: Array) -> float:
-    left, right = np.asarray(a, np.float64), np.asarray(b, np.float64)
-    difference, scale = float(np.abs(left - right).max()), float(np.abs(right).max())
+    left = np.asarray(a, np.float64)
+    right = np.asarray(b, np.float64)
+    difference = float(np.abs(left - right).max())
+    scale = float(np.abs(right).max())
     return difference / scale if scale else difference

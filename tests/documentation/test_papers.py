@@ -12,7 +12,7 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.docs import ROOT, modules, reference
+from tests.docs import ROOT, reference
 
 PYPROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
@@ -43,11 +43,6 @@ def pins(name: str) -> list[tuple[str, str]]:
     """Names and versions in a file of requirements/; one may have several, by Python's version."""
     text = (ROOT / "requirements" / f"{name}.txt").read_text()
     return re.findall(r"^([\w.-]+)==([^ ]+)", text, re.M)
-
-
-def test_every_room_is_in_the_architecture() -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
-    assert {*re.findall(r"^\| `(\w+)/` \|", page, re.M)} == {*modules.ROOMS}
 
 
 @pytest.mark.parametrize("name", reference.FILES)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from graphlib import TopologicalSorter
 
 import grimp
+import pytest
 
 from fluffle.schemas.training import DEFAULT_ENGINE, ENGINE_NAMES
 from fluffle.worker.engines.registry import DEFAULT, ENGINES
+from tests.docs import ROOT
 
 
 def test_no_modules_import_each_other_in_a_circle_even_inside_functions() -> None:
@@ -20,3 +23,14 @@ def test_no_modules_import_each_other_in_a_circle_even_inside_functions() -> Non
 def test_experiments_accept_exactly_the_engines_of_the_registry() -> None:
     assert set(ENGINES) == set(ENGINE_NAMES)
     assert DEFAULT.name == DEFAULT_ENGINE
+
+
+@pytest.mark.parametrize("name", ["keras_internals.py", "engines/tensorflow/internals.py"])
+def test_private_names_of_a_library_are_used_in_one_file(name: str) -> None:
+    home = ROOT / "worker" / name
+    private = set(re.findall(r'(?<=[."])_[a-z]\w+', home.read_text(encoding="utf-8")))
+    assert private
+    use = re.compile(rf'(?<!self)[."](?:{"|".join(private)})\b')
+    sources = [*(ROOT / "worker").rglob("*.py"), *(ROOT / "src").rglob("*.py")]
+    users = {path.resolve() for path in sources if use.search(path.read_text(encoding="utf-8"))}
+    assert users == {home.resolve()}

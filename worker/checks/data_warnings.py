@@ -34,7 +34,8 @@ _MANY = 5
 #: Fluffle looks for test examples in the training data only if there are at most this many training
 #: examples, and if all examples together have at most this number of bytes. More would take seconds
 #: and much memory.
-_SEARCHED, _SEARCHED_BYTES = 10**6, 800 * MB
+_SEARCHED = 10**6
+_SEARCHED_BYTES = 800 * MB
 #: The share of test examples that may also be training examples.
 _SHARED = 0.1
 #: The limit up to which float32 can represent all whole numbers exactly.
@@ -42,7 +43,8 @@ _EXACT = 2**24
 #: The number of examples for which the model's outputs are looked at.
 _TRIED = 32
 #: The largest rounding error of a probability, and of a target that was scaled.
-_ROUNDED, _ROUNDED_TARGET = 0.01, 1e-6
+_ROUNDED = 0.01
+_ROUNDED_TARGET = 1e-6
 #: The outputs that activations can give.
 _REACHED = {
     **dict.fromkeys(("sigmoid", "hard_sigmoid", "softmax"), (0, 1)),
@@ -142,21 +144,23 @@ def _look_at_metrics(task: Task, model: keras.Model, y: NDArray[Any]) -> None:
     """Warn if Keras would compute an accuracy wrongly, because this kind of accuracy does not fit
     the labels or the outputs.
     """
-    shape, loss = getattr(model, "output_shape", None), loss_of(task, model)
+    shape = getattr(model, "output_shape", None)
+    loss = loss_of(task, model)
     if not isinstance(shape, tuple) or not kind_of(loss).endswith("crossentropy"):
         return
     is_one = shape[-1] == 1
     is_of_logits = is_one and getattr(loss, "from_logits", False)
     has_numbers = y.ndim < len(shape) or y.shape[-1] == 1
-    wrong = {
-        "accuracy": "takes outputs that are classes",
-        "categorical_accuracy": "takes one-hot labels" * (has_numbers and not is_one),
-        "sparse_categorical_accuracy": "takes one output for each class" * is_one,
-        "binary_accuracy": "takes one output" * (not is_one and kind_of(loss)[:3] == "cat"),
-    }
+    wrong = {"accuracy": "takes outputs that are classes"}
+    if is_one:
+        wrong["sparse_categorical_accuracy"] = "takes one output for each class"
+    if not is_one and has_numbers:
+        wrong["categorical_accuracy"] = "takes one-hot labels"
+    if not is_one and kind_of(loss).startswith("categorical"):
+        wrong["binary_accuracy"] = "takes one output"
     for metric in [one for group in model.metrics for one in getattr(group, "metrics", [group])]:
         name = kind_of(function_of(metric))
-        if why := wrong.get(name, ""):
+        if why := wrong.get(name):
             log.warning(f"the metric {metric.name} {why}. Write 'accuracy' instead")
         elif name == "binary_accuracy" and is_of_logits and metric.get_config().get("threshold"):
             log.warning(
@@ -170,7 +174,8 @@ def _look_at_order(task: Task, y: NDArray[Any]) -> None:
     labels = labels_of(y)
     if task.partition.kind != "contiguous" or task.clients < 2 or labels is None:
         return
-    classes, changes = len(np.unique(labels)), np.count_nonzero(labels[1:] != labels[:-1])
+    classes = len(np.unique(labels))
+    changes = np.count_nonzero(labels[1:] != labels[:-1])
     if changes == classes - 1 > 0 and len(labels) >= _MANY * classes:
         log.warning(
             "the examples of dataset() are sorted by class, so with partition.kind = 'contiguous' "
@@ -181,7 +186,8 @@ def _look_at_order(task: Task, y: NDArray[Any]) -> None:
 
 def _compare_classes(y: NDArray[Any], of_test: NDArray[Any]) -> None:
     """Warn if a class occurs only in the test examples."""
-    labels, others = labels_of(y), labels_of(of_test)
+    labels = labels_of(y)
+    others = labels_of(of_test)
     if labels is None or others is None or are_measured(labels) or are_measured(others):
         return
     known, counts = np.unique(labels, return_counts=True)
@@ -219,12 +225,14 @@ def _find_shared(
     """Warn if many test examples are also training examples. The more duplicates the training data
     has, the more shared examples are allowed.
     """
-    (x, y), (test_x, test_y) = of_training, of_test
+    (x, y) = of_training
+    (test_x, test_y) = of_test
     if x.shape[1:] != test_x.shape[1:] or len(x) > _SEARCHED:
         return
     if x.nbytes + test_x.nbytes > _SEARCHED_BYTES:
         return
-    known, found = _digests(x), _digests(_some(test_x).astype(x.dtype, copy=False))
+    known = _digests(x)
+    found = _digests(_some(test_x).astype(x.dtype, copy=False))
     # The same inputs may have other targets in the test, such as ratings that were held out.
     if y is not None and test_y is not None and y.shape[1:] == test_y.shape[1:]:
         known = [*zip(known, _digests(y), strict=True)]

@@ -16,6 +16,7 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import LossOrMetric
 from fluffle.worker.checks.missing_values import example_with, pieces
+from fluffle.worker.keras_internals import producer_of
 from fluffle.worker.tasks.losses import loss_of
 from fluffle.worker.tasks.structure import is_structured, named_leaves
 from fluffle.worker.tasks.task import Examples, Task
@@ -101,7 +102,7 @@ def last_layer(model: keras.Model) -> Any:
         outputs: Any = getattr(layer, "outputs", None) or ()
         if len(outputs) != 1:
             return None
-        layer = outputs[0]._keras_history.operation
+        layer = producer_of(outputs[0])
     return layer
 
 

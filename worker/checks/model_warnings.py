@@ -49,7 +49,8 @@ def _say_what_the_loss_takes(task: Task, model: keras.Model) -> None:
     from fluffle.worker.checks.labels import kind_of, last_layer
     from fluffle.worker.training.variables import has_own
 
-    loss, layer = loss_of(task, model), last_layer(model)
+    loss = loss_of(task, model)
+    layer = last_layer(model)
     if layer is None or not kind_of(loss).endswith("crossentropy"):
         return
     if has_own(model, "train_step"):
@@ -106,7 +107,8 @@ def _missing(optimizer: Any, training: TrainingTable) -> list[str]:
     """Returns the ``[training]`` settings that make clients use this Keras optimizer."""
     from fluffle.worker.training.keras_optimizers import of_keras
 
-    ours, kind = of_keras(training), type(optimizer)
+    ours = of_keras(training)
+    kind = type(optimizer)
     usual = _parameters(ours if type(ours) is kind else kind())
     usual["learning_rate"] = _parameters(ours)["learning_rate"]
     found = [] if type(ours) is kind else [f"training.optimizer = '{kind.__name__.lower()}'"]

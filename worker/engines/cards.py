@@ -52,10 +52,12 @@ def cards() -> Cards:
 
 def free_bytes() -> int | None:
     """Returns the free memory of the card that the engine already uses. None: unknown."""
-    driver, context = _driver(), ctypes.c_void_p()
+    driver = _driver()
+    context = ctypes.c_void_p()
     if driver is None or driver.cuDevicePrimaryCtxRetain(ctypes.byref(context), 0):
         return None
-    free, total = ctypes.c_size_t(), ctypes.c_size_t()
+    free = ctypes.c_size_t()
+    total = ctypes.c_size_t()
     driver.cuCtxPushCurrent_v2(context)
     failed = driver.cuMemGetInfo_v2(ctypes.byref(free), ctypes.byref(total))
     driver.cuCtxPopCurrent_v2(ctypes.byref(context))

@@ -111,7 +111,8 @@ def _can_adopt(trainer: LocalTrainer) -> TypeGuard[Adopting]:
 
 def _takes(trainer: Adopting, plan: Plan) -> bool:
     """Returns whether this trainer can take over the plan with ``adopt``."""
-    before, task = trainer.plan, trainer.task
+    before = trainer.plan
+    task = trainer.task
     if before == plan:
         return True
     if plan.weights is not None or shape_of(before) != shape_of(plan):
@@ -123,6 +124,9 @@ def _takes(trainer: Adopting, plan: Plan) -> bool:
     )
 
 
-def _same_arrays(one: Any, other: Any) -> bool:
-    pairs = zip(named_leaves(one, ""), named_leaves(other, ""), strict=False)
-    return all(a is b or (n == m and np.array_equal(a, b)) for (n, a), (m, b) in pairs)
+def _same_arrays(first: Any, second: Any) -> bool:
+    pairs = zip(named_leaves(first, ""), named_leaves(second, ""), strict=False)
+    return all(
+        array is other_array or (name == other_name and np.array_equal(array, other_array))
+        for (name, array), (other_name, other_array) in pairs
+    )

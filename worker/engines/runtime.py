@@ -28,7 +28,8 @@ from fluffle.worker.engines.start_messages import log_level, quiet_stderr
 
 #: The numbers of two ``mallopt`` parameters: the free memory to keep, and the smallest block with
 #: its own mapping.
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _KEPT_BYTES = 64 * MIB
 
 _log = logging.getLogger(__name__)
@@ -150,7 +151,8 @@ class _OnImport(MetaPathFinder):
                 return None  # no import: a package such as datasets asks what is installed
             raise NotInstalled(name)
         if spec.loader is not None:
-            loader, execute = spec.loader, spec.loader.exec_module
+            loader = spec.loader
+            execute = spec.loader.exec_module
 
             def exec_module(module: ModuleType) -> None:
                 with quiet_stderr(), lean():

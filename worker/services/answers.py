@@ -51,7 +51,8 @@ def make_update(
     """
     metrics = numbers(trained.metrics)
     _check_converges(metrics, trained.tensors if checked is None else {})
-    assignment, model = step.assignment, step.model
+    assignment = step.assignment
+    model = step.model
     update = ClientUpdate(
         run=assignment.run,
         update_id=assignment.assignment_id,
@@ -175,7 +176,8 @@ def load_state(states: ClientStates, step: Train) -> Tensors | None:
 def save_state(states: ClientStates, step: Train, kept: Tensors) -> None:
     """Save the client's state after a training. Call this function before the update is sent."""
     if step.model.plan.keeps_state:
-        assignment, after = step.assignment, step.assignment.after or ""
+        assignment = step.assignment
+        after = step.assignment.after or ""
         name = state_name(after, assignment.turn, step.model.version)
         states.save(assignment.run.run_id, assignment.client, name, kept, after)
 

@@ -310,7 +310,8 @@ class Slot:
         newest = self._port.newest_model()
         if newest is None:
             return False
-        run_id, version = str(newest.headers.get("run_id")), order(newest.headers)[2]
+        run_id = str(newest.headers.get("run_id"))
+        version = order(newest.headers)[2]
         return steps.is_too_old(base, run_id, version)
 
     def _warn_noise_again(self, assignment: Assignment) -> None:
@@ -362,7 +363,8 @@ class Slot:
 
     def _slot_s(self) -> float:
         now = time.perf_counter()
-        passed, self._free_since = now - self._free_since, now
+        passed = now - self._free_since
+        self._free_since = now
         return passed
 
     def _is_over(self, run: RunStamp) -> bool:

@@ -165,7 +165,8 @@ class WorkerService(Service):
     def _take_received(self) -> int:
         """Returns how many bytes of models arrived since the previous call."""
         with self._lock:
-            received, self._received = self._received, 0
+            received = self._received
+            self._received = 0
         return received
 
 

@@ -57,7 +57,8 @@ from fluffle.worker.site.policy import OpenPolicy, SitePolicy
 
 _log = logging.getLogger(__name__)
 
-DAY_S, HOUR_S = 24 * 3600.0, 3600.0
+DAY_S = 24 * 3600.0
+HOUR_S = 3600.0
 #: The number of recent models that the gate remembers. An update must be based on one of these
 #: models.
 _MODELS = 16
@@ -382,6 +383,7 @@ def _about(envelope: Envelope) -> dict[str, object]:
         message = envelope.message()
     except DecodeError:
         return {"type": "unreadable", **about}
-    headers, names = message.headers(), ("run_id", "version", "base_version", HEADER)
+    headers = message.headers()
+    names = ("run_id", "version", "base_version", HEADER)
     shown: dict[str, object] = {name: headers[name] for name in names if name in headers}
     return {"type": message.type, "message_id": message.message_id, **about, **shown}

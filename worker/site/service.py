@@ -136,7 +136,8 @@ class ResidentService(Service):
             self._contribution.bytes_down += size
             self._port.emit(Envelope.of(Event(run=model.run, kind="left", worker=self._client)))
             self._sum_up()
-            _log.info(f"run {run_id} is over{'; waiting for the next' * self._stay}")
+            outlook = "; waiting for the next" if self._stay else ""
+            _log.info(f"run {run_id} is over{outlook}")
             return not self._stay
         if not model.plan.admits(self._client):
             self._wait_for_list(
@@ -163,7 +164,8 @@ class ResidentService(Service):
         """Returns the reason why the aggregator would reject this site's updates, or "" if the
         aggregator would accept them.
         """
-        run, user = model.run.run_id, self._port.user
+        run = model.run.run_id
+        user = self._port.user
         if model.plan.identity == "broker" and user not in (None, self._client):
             return (
                 f"run {run}: a site must connect to the broker as the user with the site's name, "
@@ -220,7 +222,9 @@ class ResidentService(Service):
     # ---- one version
 
     def _contribute(self, model: GlobalModel) -> None:
-        run, version, attempt = model.run, model.version, model.attempt
+        run = model.run
+        version = model.version
+        attempt = model.attempt
         turn = Assignment(
             run=run,
             assignment_id=resident_update_id(run.run_id, self._client, version, attempt),
@@ -274,7 +278,8 @@ class ResidentService(Service):
 
     def _train(self, step: Train) -> tuple[ClientUpdate | BaseException, str]:
         """Returns the update and a line for the log. If the training fails, returns the error."""
-        started, model = time.perf_counter(), step.model
+        started = time.perf_counter()
+        model = step.model
         try:
             trainer = self._trainers.of(model.plan)
             turn = model.version, model.attempt
@@ -285,7 +290,8 @@ class ResidentService(Service):
             trained = trainer.train(model.tensors, step.job(state))
             kept = trained.state
             of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=kept))
-            received, self._received = self._received, 0
+            received = self._received
+            self._received = 0
             facts = {
                 "worker": self._client,
                 "slot_s": time.perf_counter() - started,
@@ -301,7 +307,8 @@ class ResidentService(Service):
         line = f"version {model.version}: trained on {trained.examples:,} examples"
         metric = next((m for m in ("accuracy", "loss") if m in of_global and m in of_local), None)
         if held_out and metric:
-            before, after = of_global[metric], of_local[metric]
+            before = of_global[metric]
+            after = of_local[metric]
             self._contribution.measured(metric, before, after)
             here = f"{metric} on {held_out:,} held-out examples"
             line += (
@@ -349,7 +356,8 @@ class ResidentService(Service):
             return
         # A version that has arrived since then may contain this very update.
         newest = max(order(before.headers)[2], order(after.headers)[2] - 1)
-        limit, newer = after.headers.get(MAX_STALENESS), newest - turn.version
+        limit = after.headers.get(MAX_STALENESS)
+        newer = newest - turn.version
         if isinstance(limit, int) and newer > limit:
             self._contribution.too_stale += 1
             _log.warning(

@@ -58,19 +58,19 @@ def _all_found(model: keras.Model) -> Iterator[None]:
 
     kinds = (keras.Regularizer, keras.Initializer, keras.constraints.Constraint)
     values = [value for layer in layers_of(model) for value in vars(layer).values()]
-    found: list[Any] = [value for value in values if isinstance(value, FunctionType)]
-    found += [type(value) for value in values if isinstance(value, kinds)]
-    own = dict.fromkeys(one for one in found if not str(one.__module__).startswith("keras."))
-    by_name = {f"own_{place}": one for place, one in enumerate(own)}
+    callables: list[Any] = [value for value in values if isinstance(value, FunctionType)]
+    callables += [type(value) for value in values if isinstance(value, kinds)]
+    own = dict.fromkeys(code for code in callables if not str(code.__module__).startswith("keras."))
+    by_name = {f"own_{place}": code for place, code in enumerate(own)}
     with _RENAMING, keras.saving.custom_object_scope(by_name):
-        names = [(one, one.__name__) for one in own]
+        names = [(code, code.__name__) for code in own]
         try:
-            for name, one in by_name.items():  # all lambdas have the same name
-                one.__name__ = name
+            for name, code in by_name.items():  # all lambdas have the same name
+                code.__name__ = name
             yield
         finally:
-            for one, name in names:
-                one.__name__ = name
+            for code, name in names:
+                code.__name__ = name
 
 
 def batch_of(model: keras.Model) -> int | None:
@@ -156,24 +156,24 @@ def _again(layer: keras.Layer) -> keras.Layer:
 def _adapt(twin: keras.Model, model: keras.Model) -> None:
     """Copy what a configuration lacks: LoRA adapters, vocabularies, and what is trainable."""
     pairs = list(zip(layers_of(twin), layers_of(model), strict=True))
-    for made, given in pairs:
-        if getattr(given, "lora_enabled", False) and not made.lora_enabled:
-            made.enable_lora(given.lora_rank, lora_alpha=given.lora_alpha)
-        _copy_table(made, given)
-    for made, given in pairs:  # outer layers first: each also sets its inner layers
-        if made.trainable != given.trainable:
-            made.trainable = given.trainable
+    for copy, original in pairs:
+        if getattr(original, "lora_enabled", False) and not copy.lora_enabled:
+            copy.enable_lora(original.lora_rank, lora_alpha=original.lora_alpha)
+        _copy_table(copy, original)
+    for copy, original in pairs:  # outer layers first: each also sets its inner layers
+        if copy.trainable != original.trainable:
+            copy.trainable = original.trainable
     for own, other in zip(twin.weights, model.weights, strict=True):
         own.trainable = other.trainable
 
 
-def _copy_table(made: keras.Layer, given: keras.Layer) -> None:
+def _copy_table(copy: keras.Layer, original: keras.Layer) -> None:
     """Copy the vocabulary of an adapted look-up layer, as in ``TextVectorization``."""
     import keras
 
-    if not isinstance(given, keras.layers.StringLookup | keras.layers.IntegerLookup):
+    if not isinstance(original, keras.layers.StringLookup | keras.layers.IntegerLookup):
         return
-    words = given.get_vocabulary()
-    if made.get_vocabulary() != words:
-        weighs = given.output_mode == "tf_idf"
-        made.set_vocabulary(words, given.idf_weights.numpy()[: len(words)] if weighs else None)
+    words = original.get_vocabulary()
+    if copy.get_vocabulary() != words:
+        weighs = original.output_mode == "tf_idf"
+        copy.set_vocabulary(words, original.idf_weights.numpy()[: len(words)] if weighs else None)

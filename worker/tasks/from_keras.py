@@ -68,7 +68,8 @@ def keras_task(
         test = test.examples
     if isinstance(train, ClientData):
         if owners is None and train.owners is not None:
-            owners, own["is_natural"] = train.owners, True
+            owners = train.owners
+            own["is_natural"] = True
         train = train.examples
 
     def made(self: Task) -> keras.Model:

@@ -39,7 +39,8 @@ def compile_model(
     """
     import keras
 
-    loss, metrics = loss_of(task, model), _said(task, model, "metrics")
+    loss = loss_of(task, model)
+    metrics = _said(task, model, "metrics")
     if metrics is None:
         metrics = (default_accuracy(loss, model),) if "crossentropy" in _kind(loss) else ()
     if isinstance(metrics, str) or not hasattr(metrics, "__iter__"):

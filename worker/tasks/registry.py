@@ -139,7 +139,8 @@ def _say_which_classes(task: Task, here: Examples) -> None:
     y = here.y
     if task.loss != "sparse_categorical_crossentropy" or getattr(y, "ndim", 0) != 1:
         return
-    classes, there = names_of(task.classes), np.unique(y)
+    classes = names_of(task.classes)
+    there = np.unique(y)
     if classes is None:
         _log.warning(
             "the labels in this site's data are %s. Write classes = [...] in the task, with the "

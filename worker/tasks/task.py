@@ -121,7 +121,9 @@ class Task(ABC):
         ``__init__`` needs an argument that is none of these.
         """
         task = cls.__new__(cls)
-        task.clients, task.partition, task.seed = table.clients, partition, seed
+        task.clients = table.clients
+        task.partition = partition
+        task.seed = seed
         given = {"clients": table.clients, "partition": partition, "seed": seed}
         own = table.parameters or {}
         signature = inspect.signature(task.__init__)  # type: ignore[misc]
@@ -280,7 +282,8 @@ class Task(ABC):
 
     @cached_property
     def _partition(self) -> list[NDArray[np.int32]]:
-        y, owners = _given(self, "dataset").y, self.owners()
+        y = _given(self, "dataset").y
+        owners = self.owners()
         if self.partition.kind == "natural" and owners is not None:
             tell_of_others(owners, self.clients)
         if not len(self._held_out):

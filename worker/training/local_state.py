@@ -81,4 +81,5 @@ def _statistic(weight: str) -> property:
 class _Reading:
     """A ``Normalization`` layer that always computes its mean and variance from its weights."""
 
-    mean, variance = _statistic("adapt_mean"), _statistic("adapt_variance")
+    mean = _statistic("adapt_mean")
+    variance = _statistic("adapt_variance")

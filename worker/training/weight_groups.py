@@ -46,7 +46,9 @@ class Travel:
         """
         groups = groups_of(table, model)
         _freeze(model, {key for key, group in groups.items() if group == "freeze"})
-        paths, first, weights = paths_of(model), payload(model), weights_of(model)
+        paths = paths_of(model)
+        first = payload(model)
+        weights = weights_of(model)
         of = {name: groups[id(v)] for name, v in weights.items()}
         self._wire = {
             name: f"{name.partition('/')[0]}/{paths[id(v)]}" for name, v in weights.items()
@@ -166,9 +168,11 @@ def paths_of(model: keras.Model) -> dict[int, str]:
         parts = v.path.split("/")
         parts = parts[1:] if parts[0] == model.name and len(parts) > 1 else parts
         path = "/".join(re.sub(r"[^A-Za-z0-9_.-]", "_", names.get(p, p)) for p in parts)
-        number, unique = 1, path
+        number = 1
+        unique = path
         while unique in taken:
-            unique, number = f"{path}.{number}", number + 1
+            unique = f"{path}.{number}"
+            number = number + 1
         found[id(v)] = unique
         taken.add(unique)
     return found

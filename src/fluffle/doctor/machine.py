@@ -18,6 +18,7 @@ from fluffle.base.durable import sync
 from fluffle.base.memory import memory
 from fluffle.base.sizes import GB, human_bytes
 from fluffle.doctor.finding import Finding
+from fluffle.schemas.training import DEFAULT_ENGINE
 
 #: The resident memory in GB of an evaluator, or of a worker process with any number of clients. The
 #: memory was measured on 2 cores with the default experiment.
@@ -44,7 +45,7 @@ def find_python() -> Finding:
 
 def find_backend() -> Finding:
     """Returns the versions of Keras and its backend, without a slow import."""
-    chosen = os.environ.get("KERAS_BACKEND") or _keras_file() or "tensorflow"
+    chosen = os.environ.get("KERAS_BACKEND") or _keras_file() or DEFAULT_ENGINE
     facts = {"backend": "tensorflow", "keras": _version("keras")}
     missing = [m for m in ("tensorflow", "keras") if importlib.util.find_spec(m) is None]
     if missing:
@@ -56,7 +57,7 @@ def find_backend() -> Finding:
         return Finding("backend", "lack", found, get, facts)
     facts["tensorflow"] = _version("tensorflow", "tensorflow-cpu", "tensorflow-intel")
     found = f"TensorFlow {facts['tensorflow']}, Keras {facts['keras']}"
-    if chosen != "tensorflow":
+    if chosen != DEFAULT_ENGINE:
         found += (
             f"; KERAS_BACKEND or keras.json selects {chosen}, but clients still train with "
             "TensorFlow"

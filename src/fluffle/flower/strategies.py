@@ -61,7 +61,8 @@ def tables(started: Started, clients: int, asked: Mapping[str, Any]) -> dict[str
     asked: the user's own tables. A strategy in these tables replaces the app's strategy. Raises:
     UserError if Fluffle has no such strategy, or if ``clients`` is too small for it.
     """
-    cohort, least = started.cohort(clients), max(started.least(), started.cohort(clients))
+    cohort = started.cohort(clients)
+    least = max(started.least(), started.cohort(clients))
     if least > clients:
         raise UserError(
             f"{type(started.strategy).__name__} waits for {least} clients, but the run has "

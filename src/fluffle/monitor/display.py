@@ -36,7 +36,8 @@ _LINE_EVERY_S = 10.0
 #: Rates are averages over this time, in seconds.
 _WINDOW_S = 15.0
 #: A summary gives the reasons of so many failed clients, and the names of so many others.
-_EXPLAINED_CLIENTS, _NAMED_CLIENTS = 3, 20
+_EXPLAINED_CLIENTS = 3
+_NAMED_CLIENTS = 20
 
 
 def _stderr() -> TextIO:
@@ -129,7 +130,8 @@ class Display:
         return due
 
     def _block(self, service: AggregatorService) -> Table:
-        grid, now = Table.grid(padding=(0, 2)), service.coordinator
+        grid = Table.grid(padding=(0, 2))
+        now = service.coordinator
         if now is None or now.phase == "initialising":
             grid.add_row(Text(self._name, "bold"), "preparing the training …")
             return grid
@@ -145,11 +147,14 @@ class Display:
         before the service leads the run. Another thread works on the run, so numbers may be one
         message old.
         """
-        now, presence, experiment = service.coordinator, service.presence, service.experiment
+        now = service.coordinator
+        presence = service.presence
+        experiment = service.experiment
         if now is None:
             return []
         measured = readable(now.evaluated.metrics) if now.evaluated else []
-        versions, buffered = experiment.experiment.versions, now.buffer.size
+        versions = experiment.experiment.versions
+        buffered = now.buffer.size
         per_s, left_s = self._rates(now.updates + buffered, now.version, versions)
         of_quorum = f"of {experiment.quorum}" if experiment.aggregation.has_quorum else "updates"
         slots = f"{presence.workers} with {presence.slots} slots" if presence else ""
@@ -169,7 +174,8 @@ class Display:
         self._history.append((time.monotonic(), updates, version))
         while self._history[-1][0] - self._history[0][0] > _WINDOW_S:
             self._history.popleft()
-        (then, updates_then, version_then), (last, *_) = self._history[0], self._history[-1]
+        (then, updates_then, version_then) = self._history[0]
+        (last, *_) = self._history[-1]
         passed = last - then
         if passed < 1 or version == version_then:
             return None, None
@@ -230,7 +236,8 @@ def with_detail(found: Mapping[str, Any]) -> str:
 def _by_client(found: dict[str, float]) -> str:
     """Returns how clients differ, from ``evaluation.by_client`` or a custom evaluator."""
     if {"accuracy_worst", "accuracy_p10", "accuracy_std"} <= found.keys():
-        worst, tenth = _percent(found["accuracy_worst"]), _percent(found["accuracy_p10"])
+        worst = _percent(found["accuracy_worst"])
+        tenth = _percent(found["accuracy_p10"])
         return (
             f"worst client {worst}, worst tenth {tenth}, standard deviation "
             f"{found['accuracy_std'] * 100:.1f} points"

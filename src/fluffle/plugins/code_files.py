@@ -68,7 +68,8 @@ def imported_from(folder: Path, files: Iterable[str]) -> Iterator[None]:
         return {name: sys.modules.pop(name) for name in names}
 
     tops = {name for name in tops if not _is_installed(name)}
-    modules, wrote_no_bytecode = take_modules(), sys.dont_write_bytecode
+    modules = take_modules()
+    wrote_no_bytecode = sys.dont_write_bytecode
     sys.path.insert(0, str(folder))
     sys.dont_write_bytecode = True
     try:
@@ -137,7 +138,8 @@ def _imported(content: bytes, path: Path, roots: Sequence[Path]) -> Iterator[Pat
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            modules, level = [alias.name for alias in node.names], 0
+            modules = [alias.name for alias in node.names]
+            level = 0
         elif isinstance(node, ast.ImportFrom):
             modules = [f"{node.module or ''}.{alias.name}".lstrip(".") for alias in node.names]
             level = node.level

@@ -18,8 +18,19 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _OF_UPDATE = (
-    *("update_id", "disposition", "version", "client", "turn", "base_version", "staleness"),
-    *("examples", "worker", "train_s", "slot_s", "bytes_up", "bytes_down"),
+    "update_id",
+    "disposition",
+    "version",
+    "client",
+    "turn",
+    "base_version",
+    "staleness",
+    "examples",
+    "worker",
+    "train_s",
+    "slot_s",
+    "bytes_up",
+    "bytes_down",
 )
 
 

@@ -15,9 +15,24 @@ _GREEK = dict(
     )
 )
 _OPERATORS = {
-    **{"±": "pm", "≤": "leq", "≥": "geq", "≠": "neq", "≈": "approx", "≪": "ll", "≫": "gg"},
-    **{"∞": "infty", "√": "surd", "∑": "sum", "∇": "nabla", "∂": "partial", "∈": "in"},
-    **{"∝": "propto", "↔": "leftrightarrow", "⇒": "Rightarrow", "★": "star", "ℓ": "ell"},
+    "±": "pm",
+    "≤": "leq",
+    "≥": "geq",
+    "≠": "neq",
+    "≈": "approx",
+    "≪": "ll",
+    "≫": "gg",
+    "∞": "infty",
+    "√": "surd",
+    "∑": "sum",
+    "∇": "nabla",
+    "∂": "partial",
+    "∈": "in",
+    "∝": "propto",
+    "↔": "leftrightarrow",
+    "⇒": "Rightarrow",
+    "★": "star",
+    "ℓ": "ell",
 }
 #: What pdfLaTeX prints without further packages, and with every font encoding.
 _LATEX = {
@@ -27,9 +42,16 @@ _LATEX = {
     **{digit: f"$_{number}$" for number, digit in enumerate("₀₁₂₃₄₅₆₇₈₉")},
     # These Greek letters look like Latin letters, and have no command.
     **dict(zip("οΑΒΕΖΗΙΚΜΝΟΡΤΧ", "oABEZHIKMNOPTX", strict=True)),
-    **{"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"},
-    **{"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", "−": "$-$"},
-    **{'"': r"\texttt{\char34}", "`": r"\textasciigrave{}", "\n": " "},
+    "\\": r"\textbackslash{}",
+    "~": r"\textasciitilde{}",
+    "^": r"\textasciicircum{}",
+    "<": r"\textless{}",
+    ">": r"\textgreater{}",
+    "|": r"\textbar{}",
+    "−": "$-$",
+    '"': r"\texttt{\char34}",
+    "`": r"\textasciigrave{}",
+    "\n": " ",
 }
 #: Other characters besides Latin letters that LaTeX reads in UTF-8.
 _IN_UTF8 = "–—…‘’“”·×÷°§†‡•€£¥©®™←→↑↓½¼¾‰¡¿\N{NO-BREAK SPACE}"

@@ -27,17 +27,21 @@ _log = logging.getLogger(__name__)
 #: The column with the names of settings, if the user gave any.
 NAME = "case"
 _HEADS = {
-    **{NAME: "", "accuracy": "test accuracy", "loss": "test loss", "time_s": "time"},
-    **{
-        "updates_counted": "updates",
-        "bytes_up": "sent by clients",
-        "bytes_down": "sent to clients",
-    },
-    **{"target_updates": "updates", "target_time_s": "time", "target_bytes": "sent"},
+    NAME: "",
+    "accuracy": "test accuracy",
+    "loss": "test loss",
+    "time_s": "time",
+    "updates_counted": "updates",
+    "bytes_up": "sent by clients",
+    "bytes_down": "sent to clients",
+    "target_updates": "updates",
+    "target_time_s": "time",
+    "target_bytes": "sent",
 }
 #: The results that a table shows if the user chooses no columns. With a target accuracy, the costs
 #: of reaching this accuracy replace the time.
-_RESULTS, _COSTS = ("accuracy", "time_s"), ("target_time_s", "reached")
+_RESULTS = ("accuracy", "time_s")
+_COSTS = ("target_time_s", "reached")
 
 
 @dataclass(frozen=True)
@@ -124,13 +128,20 @@ def latex(printed: Sequence[PrintedColumn], caption: str = "") -> str:
         *(rf"{' & '.join(head)} \\" for head in heads),
         r"\midrule",
         *(rf"{' & '.join(cells)} \\" for cells in _rows(printed, _latex_cell)),
-        *(r"\bottomrule", r"\end{tabular}"),
+        r"\bottomrule",
+        r"\end{tabular}",
     ]
     if caption:
         lines = [
-            *(r"\begin{table}", r"\centering", r"\small", r"\setlength{\tabcolsep}{3pt}"),
-            *(rf"\caption{{{in_latex(caption)}}}", r"\label{tab:results}", r"\medskip"),
-            *(*lines, r"\end{table}"),
+            r"\begin{table}",
+            r"\centering",
+            r"\small",
+            r"\setlength{\tabcolsep}{3pt}",
+            rf"\caption{{{in_latex(caption)}}}",
+            r"\label{tab:results}",
+            r"\medskip",
+            *lines,
+            r"\end{table}",
         ]
     text = "\n".join(lines) + "\n"
     if unknown := unknown_to_latex(text):
@@ -257,7 +268,8 @@ def _all_reached(rows: Sequence[Row]) -> bool:
 
 
 def _latex_cell(cell: Cell, is_best: bool) -> str:
-    value, spread = cell.value, cell.spread
+    value = cell.value
+    spread = cell.spread
     if not re.fullmatch(r"-?\d[\d,.]*", value):
         return "--" if value == "–" else in_latex(value)
     text = value.replace(",", "{,}") + (rf" \pm {spread.replace(',', '{,}')}" if spread else "")

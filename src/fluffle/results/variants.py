@@ -17,7 +17,8 @@ from fluffle.schemas.provenance import Stage
 
 _log = logging.getLogger(__name__)
 
-CODE_HASH, DATA_HASH = "code_hash", "data_hash"
+CODE_HASH = "code_hash"
+DATA_HASH = "data_hash"
 #: Instead of the hash of code that an earlier release did not store.
 _UNKNOWN = "unknown"
 #: The number of digits of a hash in a table.

@@ -73,7 +73,8 @@ def keeping_state(experiment: Experiment, folder: Path) -> Experiment:
 
     Nothing changes if ``keep_state`` is set, or if the run in this folder began without it.
     """
-    training, began = experiment.training, _training_of(folder)
+    training = experiment.training
+    began = _training_of(folder)
     if training.keep_state is not None or (began and not began.get("keep_state")):
         return experiment
     kept = training.model_copy(update={"keep_state": True})

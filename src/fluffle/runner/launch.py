@@ -75,7 +75,9 @@ def _launch(
     from fluffle.worker.tasks.registry import given_data, prepare
     from fluffle.worker.training.algorithms.registry import check as check_algorithm
 
-    experiment, folder, code = run.experiment, run.folder, run.code
+    experiment = run.experiment
+    folder = run.folder
+    code = run.code
     files_of(named_classes(experiment), code)  # as they are now, because they are loaded now
     placement.check(experiment, run.clock)
     make_strategy(experiment, code)  # fail now if it cannot be loaded

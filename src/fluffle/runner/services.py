@@ -56,7 +56,8 @@ def run_here(
     """
     from fluffle.simulation.recorded import settle
 
-    folder, virtual = run.folder, None
+    folder = run.folder
+    virtual = None
     use_device(None)  # an earlier run in this process may have had another kind of task
     with ExitStack() as stack:
         memory = MemoryWatch()
@@ -67,7 +68,8 @@ def run_here(
             if shared is not None:
                 stack.callback(shared.end)
             virtual = _simulated(run, placement.slots, shared)
-            service, group = virtual.service, None
+            service = virtual.service
+            group = None
         else:
             service, group = _with_workers(run, placement, stack)
         started = time.perf_counter()
@@ -104,7 +106,8 @@ def _with_workers(
     run: RunContext, placement: Placement, stack: ExitStack
 ) -> tuple[AggregatorService, WorkerGroup]:
     """Returns the aggregator's service and its workers. ``stack`` closes what they used."""
-    experiment, folder = run.experiment, run.folder
+    experiment = run.experiment
+    folder = run.folder
     if placement.url != "embedded":
         check_travels(experiment)
     broker, amqp = placement.connect(experiment, folder / NODE, stack)

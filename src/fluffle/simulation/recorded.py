@@ -52,14 +52,23 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-RECORDED, INDEX = ".recorded", "index.json"
+RECORDED = ".recorded"
+INDEX = "index.json"
 #: The log of events under the virtual clock.
 EVENTS = "events.jsonl"
 #: The parts of a run folder that are moved into the subfolder. The ledger is moved last. So if the
 #: moving is interrupted, the next start finds the ledger, and moves the remaining parts.
 _RUN = (
-    *(UPDATES, WEIGHTS, *provenance.FILES, *record.FILES, SUMMARY, EVENTS, SEAL),
-    *(f"{LEDGER}-shm", f"{LEDGER}-wal", LEDGER),
+    UPDATES,
+    WEIGHTS,
+    *provenance.FILES,
+    *record.FILES,
+    SUMMARY,
+    EVENTS,
+    SEAL,
+    f"{LEDGER}-shm",
+    f"{LEDGER}-wal",
+    LEDGER,
 )
 #: The subfolder has this name until it contains all parts of the run.
 _NEW = "new"
@@ -93,7 +102,8 @@ class RecordedUpdates:
         """
         if not self._known:
             return None
-        turn, model = step.assignment, step.model
+        turn = step.assignment
+        model = step.model
         found = self._known.get(
             TrainingKey(turn.client, turn.turn, model.version, self._base_sha256(model))
         )

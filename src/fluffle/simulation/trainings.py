@@ -135,7 +135,8 @@ class Trainings:
             return self._bundled(training, length)
 
         def work(trainers: PerPlan[LocalTrainer]) -> UpdateAndState:
-            state, trainer = load_state(self.states, step), trainers.of(step.model.plan)
+            state = load_state(self.states, step)
+            trainer = trainers.of(step.model.plan)
             trained = trainer.train(step.model.tensors, step.job(state))
             return training.made(trained, state, *self._checked([(training, trained)]))
 
@@ -172,7 +173,8 @@ class Trainings:
         jobs = [one.step.job(load_state(self.states, one.step)) for one in trainings]
         results: list[Any] = trainer.train_many(model.tensors, jobs)
         fine = [i for i, result in enumerate(results) if isinstance(result, TrainingResult)]
-        plan, size = model.plan, payload_bytes(model.tensors)
+        plan = model.plan
+        size = payload_bytes(model.tensors)
         is_quick = size < _SMALL_MODEL and not (plan.update or plan.secure)
         with self._making if is_quick else nullcontext():
             block = self._checked([(trainings[i], results[i]) for i in fine])

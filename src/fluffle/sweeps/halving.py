@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from filelock import FileLock
 
@@ -166,6 +166,17 @@ class Halving:
         return f"{limit:g} versions" if self.by == "versions" else f"{limit:g} s"
 
 
+class Stage(NamedTuple):
+    """How far a sweep is. Without halving, all runs are in the present rung."""
+
+    #: The number of runs in completed rungs.
+    behind: int
+    #: The runs of the present rung.
+    here: list[Cell]
+    #: The number of runs that may follow.
+    ahead: int
+
+
 class Ladder:
     """The progress of a sweep with halving: its rungs, scores, and the settings that continue."""
 
@@ -191,15 +202,15 @@ class Ladder:
                 self._record(limit, missing)
                 decided()
 
-    def stage(self) -> tuple[int, list[Cell], int]:
-        """Returns the same as ``SweepPlan.stage``."""
+    def stage(self) -> Stage:
+        """Returns how far the halving is."""
         walked = list(self._walk())
         limit, alive = walked[-1]
         behind = sum(len(cells) for _, there in walked[:-1] for cells in there)
         seeds = len(self._settings[0])
         ahead = seeds * sum(count for _, count in self._rungs[len(walked) :]) if alive else 0
         here = [cell.limited(self._halving, limit) for cells in alive for cell in cells]
-        return behind, here, ahead
+        return Stage(behind, here, ahead)
 
     def stopped_at(self) -> dict[str, str]:
         """Returns the last rung of each run that the halving stopped, by the run's folder."""

@@ -26,7 +26,7 @@ from fluffle.config.sources import ExperimentSource, Source, _plain, document_of
 from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.data import VALIDATION
-from fluffle.sweeps.halving import Halving, Ladder, by_setting
+from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting
 from fluffle.sweeps.standings import has_failed
 
 _log = logging.getLogger(__name__)
@@ -90,12 +90,10 @@ class SweepPlan:
         """Returns the progress of the halving in this sweep's folder; None without a halving."""
         return None if self.halving is None else Ladder(folder, self.cells, self.halving)
 
-    def stage(self, folder: Path) -> tuple[int, list[Cell], int]:
-        """Returns the number of runs in completed rungs, the runs of the present rung, and the
-        number of runs that may follow. Without halving, all runs are in the present rung.
-        """
+    def stage(self, folder: Path) -> Stage:
+        """Returns how far the sweep in this folder is."""
         ladder = self.ladder(folder)
-        return ladder.stage() if ladder else (0, list(self.cells), 0)
+        return ladder.stage() if ladder else Stage(0, list(self.cells), 0)
 
     @property
     def is_here(self) -> bool:

@@ -69,7 +69,8 @@ class Program:
         stages: the stages of a turn, in order.
         """
         self._model = model
-        self._parameters, self._others = list(parameters), list(others)
+        self._parameters = list(parameters)
+        self._others = list(others)
         self._preprocess = preprocess
         self._algorithm = algorithm
         self._stages = stages
@@ -131,12 +132,14 @@ class Program:
                     )
                 return carry
 
-            start, xs = 0, (layout, rates, last)
+            start = 0
+            xs = (layout, rates, last)
             for stage in self._stages:
                 end = shape.epochs if stage is self._stages[-1] else start + stage.epochs
                 part = slice(start, end)
                 mine = xs if end - start == shape.epochs else jax.tree.map(itemgetter(part), xs)
-                before, start = carry, end
+                before = carry
+                start = end
                 carry = repeated(partial(epoch, stage=stage), carry, mine)
                 carry = self._held(stage, before, carry)
             weights = self._finished(carry.weights, carry.slots)

@@ -28,7 +28,8 @@ _IN_CACHE = 2_000_000
 #: The same for the weights and the layers' outputs on a GPU. With gradients and the optimizer's
 #: state, these values need about 2 GB.
 _ON_GPU = 100_000_000
-_LANES_ON_CPU, _LANES_ON_GPU = 8, 256
+_LANES_ON_CPU = 8
+_LANES_ON_GPU = 256
 
 
 def check_plan(plan: Plan) -> None:
@@ -129,7 +130,8 @@ def _convolves(model: keras.Model) -> bool:
 
 def steps_plainly(table: TrainingTable, algorithm: Algorithm, model: keras.Model) -> bool:
     """Returns whether each step is plain SGD: w - rate x gradient of the task's loss."""
-    own, plain = type(algorithm), Algorithm
+    own = type(algorithm)
+    plain = Algorithm
     return (
         table.optimizer.lower() == "sgd"
         and not (table.momentum or table.optimizer_parameters)

@@ -24,7 +24,8 @@ import tensorflow as tf
 
 from fluffle.worker.engines.tensorflow.internals import NOT_INLINED
 
-_DEFAULT, _SINGLE = "", "SINGLE_THREADED_EXECUTOR"
+_DEFAULT = ""
+_SINGLE = "SINGLE_THREADED_EXECUTOR"
 #: The largest number of operations in a small graph. Tracing a larger graph again takes longer than
 #: computing metrics in each epoch.
 _SMALL = 500
@@ -86,7 +87,8 @@ class Execution:
 
 def _inlined(traced: Any, batch: Any) -> Any:
     """Copy a traced function into the current graph. This is faster than tracing it again."""
-    inner, outer = traced.graph, batch.graph
+    inner = traced.graph
+    outer = batch.graph
     inputs = {inner.inputs[0].name: batch}
     inputs |= {placeholder.name: outer.capture(tensor) for tensor, placeholder in inner.captures}
     effects = [operation.name for operation in inner.control_outputs]

@@ -123,7 +123,8 @@ class _Column:
         return int(tf.int64.size // self._dtype.size)
 
     def _packed(self, column: Tensor) -> Tensor:
-        count, words = column.shape[0], math.ceil(self._width / self._in_word)
+        count = column.shape[0]
+        words = math.ceil(self._width / self._in_word)
         flat = tf.reshape(column, [count, self._width])
         padded = tf.pad(flat, [[0, 0], [0, words * self._in_word - self._width]])
         if self._in_word > 1:

@@ -123,7 +123,8 @@ def xla_obstacle(model: keras.Model) -> str:
     chosen = getattr(model, "jit_compile", False)
     with warnings.catch_warnings(action="ignore"):
         model.jit_compile = True  # Keras sets it to False again if it would not compile
-    is_possible, model.jit_compile = model.jit_compile, chosen
+    is_possible = model.jit_compile
+    model.jit_compile = chosen
     if not is_possible:
         return "XLA supports neither deterministic operations nor Apple's GPUs"
     if model.compiled and not chosen:

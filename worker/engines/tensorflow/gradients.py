@@ -19,7 +19,8 @@ from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 
-_FIRST_SCALE, _GROWS_AFTER = 2.0**15, 2000
+_FIRST_SCALE = 2.0**15
+_GROWS_AFTER = 2000
 
 
 def gradients_of(tape: tf.GradientTape, loss: Tensor, values: Sequence[Variable]) -> list[Gradient]:

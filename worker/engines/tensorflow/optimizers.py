@@ -73,11 +73,13 @@ class FusedSgd(_Fused):
 
     def __init__(self, table: TrainingTable, variables: Sequence[Variable]) -> None:
         super().__init__(table, variables)
-        self._momentum, self._nesterov = table.momentum, table.nesterov
+        self._momentum = table.momentum
+        self._nesterov = table.nesterov
         self.variables = self._velocities = self._slots() if table.momentum else []
 
     def _update(self, i: int, variable: Variable, gradient: Gradient) -> None:
-        gradient, handle = tf.convert_to_tensor(gradient), variable.value.handle
+        gradient = tf.convert_to_tensor(gradient)
+        handle = variable.value.handle
         rate = tf.cast(self.learning_rate, gradient.dtype)
         if not self._velocities:
             tf.raw_ops.ResourceApplyGradientDescent(var=handle, alpha=rate, delta=gradient)
@@ -97,7 +99,9 @@ class FusedAdam(_Fused):
     Ba 2014, arXiv 1412.6980).
     """
 
-    _BETA_1, _BETA_2, _EPSILON = 0.9, 0.999, 1e-7
+    _BETA_1 = 0.9
+    _BETA_2 = 0.999
+    _EPSILON = 1e-7
 
     def __init__(self, table: TrainingTable, variables: Sequence[Variable]) -> None:
         super().__init__(table, variables)
@@ -137,7 +141,8 @@ class FusedAdam(_Fused):
         If a batch contains a token several times, the token's row has several gradients. Keras
         squares these gradients first, and then adds the squares.
         """
-        momentum, velocity = self._momentums[i], self._velocities[i]
+        momentum = self._momentums[i]
+        velocity = self._velocities[i]
         squares = tf.IndexedSlices(gradient.values**2, gradient.indices, gradient.dense_shape)
         for slot, found, beta in (
             (momentum, gradient, self._BETA_1),

@@ -72,7 +72,8 @@ class OwnStepTrainer(Trainer):
             return super()._measure(weights, part, indices)
         self._assign(weights)
         self._model.reset_metrics()
-        examples, logs = self._examples(part), dict[str, Any]()
+        examples = self._examples(part)
+        logs = dict[str, Any]()
         for batch in _batches(indices, self._whole or EVALUATION_BATCH, self._whole is not None):
             logs = self._test_step(self._data(examples.take(examples.select(batch))[:2]))
         return floats(logs)
@@ -80,13 +81,15 @@ class OwnStepTrainer(Trainer):
     def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
         if not self._steps_itself:
             return super()._train(whole, job, purpose)
-        weights, indices = self._checked(whole), self._indices_of(job.client)
+        weights = self._checked(whole)
+        indices = self._indices_of(job.client)
         seeds = self._seeds(job, purpose)
         state = self._optimizer_state
         self._assign(weights, seeds[1:])
         for variable, value in state:
             variable.assign(value)
-        examples, logs = self._examples("dataset"), dict[str, Any]()
+        examples = self._examples("dataset")
+        logs = dict[str, Any]()
         for number in range(self._epochs(job)):
             order = order_of(indices, self._on_host(seeds[0]), number)
             self._model.reset_metrics()

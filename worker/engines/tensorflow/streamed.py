@@ -42,7 +42,9 @@ class StreamingTrainer(Trainer):
         empty.
         """
         assert isinstance(self.task, StreamedTask)
-        weights, client, seeds = self._checked(whole), job.client, self._seeds(job, purpose)
+        weights = self._checked(whole)
+        client = job.client
+        seeds = self._seeds(job, purpose)
         begin, early, last, finish = self._loops
         begin(weights, tf.constant(seeds))
         self._values.begin()
@@ -70,7 +72,8 @@ class StreamingTrainer(Trainer):
         """
         with BUILDING:
             self._measured_examples("test")  # creates the metrics' variables
-            optimizer, (stage,) = self._local_optimizer, self._stages
+            optimizer = self._local_optimizer
+            (stage,) = self._stages
 
         def begin(weights: list[Tensor], seeds: Tensor) -> None:
             self._assign(weights, seeds[1:])

@@ -31,21 +31,45 @@ from fluffle.schemas.run_status import MAX_BYTES, RunStatus, glimpse_of
 _log = logging.getLogger(__name__)
 
 #: For one object: the maximum numbers of points in a curve, metrics, table rows, bars and reasons.
-POINTS, METRICS, ROWS, BARS, REASONS = 240, 4, 20, 20, 12
+POINTS = 240
+METRICS = 4
+ROWS = 20
+BARS = 20
+REASONS = 12
 #: The maximum length of a name and of a sentence.
-_NAME, _TEXT = 80, 240
+_NAME = 80
+_TEXT = 240
 #: The maximum number of workers that are listed separately. The workers' names come from messages.
 _MAX_WORKERS = 10_000
 #: The columns of the table of recent updates, and their names on the page.
 _RECENT = {
-    **{"client": "client", "worker": "worker", "base_version": "base", "version": "version"},
-    **{"staleness": "staleness", "examples": "examples", "train_s": "train_s"},
+    "client": "client",
+    "worker": "worker",
+    "base_version": "base",
+    "version": "version",
+    "staleness": "staleness",
+    "examples": "examples",
+    "train_s": "train_s",
 }
 #: The facts about a run that are passed to the page unchanged.
 _AS_THEY_ARE = (
-    *("run_id", "virtual", "status", "version", "epoch", "elapsed_s", "made_at", "pace_s"),
-    *("buffered", "closed_by", "counted", "duplicates", "dropouts", "failures"),
-    *("train_fraction", "bytes_up", "bytes_down"),
+    "run_id",
+    "virtual",
+    "status",
+    "version",
+    "epoch",
+    "elapsed_s",
+    "made_at",
+    "pace_s",
+    "buffered",
+    "closed_by",
+    "counted",
+    "duplicates",
+    "dropouts",
+    "failures",
+    "train_fraction",
+    "bytes_up",
+    "bytes_down",
 )
 
 
@@ -102,10 +126,14 @@ class RunReading:
         return tuple(found)
 
     def _read(self, ledger: LedgerReader) -> dict[str, Any]:
-        before, now = self._facts, view.facts(ledger, self._facts)
+        before = self._facts
+        now = view.facts(ledger, self._facts)
         if before is not None and before.run_id != now.run_id:  # the folder has another run now
-            before, self._workers, self._evaluated = None, {}, {}
-        work, evaluated = view.work_since(ledger, before), view.evaluations_since(ledger, before)
+            before = None
+            self._workers = {}
+            self._evaluated = {}
+        work = view.work_since(ledger, before)
+        evaluated = view.evaluations_since(ledger, before)
         for name, more in work.items():
             if name in self._workers or len(self._workers) < _MAX_WORKERS:
                 worker = self._workers.setdefault(name, view.Work())
@@ -165,12 +193,16 @@ class RunReading:
         newest = nlargest(ROWS, heard.items(), key=itemgetter(1))
         rows = []
         for name, seen_at in newest:
-            worker, one = self._workers.get(name, view.Work()), here.get(name)
+            worker = self._workers.get(name, view.Work())
+            one = here.get(name)
             mean = worker.train_s / worker.updates if worker.updates else None
             rows.append(
                 {
-                    **{"name": _cut(name), "updates": worker.updates, "seen_at": seen_at or None},
-                    **{"train_s": mean, "version": worker.version},
+                    "name": _cut(name),
+                    "updates": worker.updates,
+                    "seen_at": seen_at or None,
+                    "train_s": mean,
+                    "version": worker.version,
                     "slots": one.slots if one else None,
                     "trained_on": _cut(one.trained_on, _TEXT) if one else "",
                 }
@@ -181,8 +213,11 @@ class RunReading:
         heard = {one.name: one.heard_at for one in live.present} if live else {}
         return [
             {
-                **{"name": _cut(site.name), "version": site.version, "counted": site.counted},
-                **{"failed": site.failed, "rejected": site.rejected},
+                "name": _cut(site.name),
+                "version": site.version,
+                "counted": site.counted,
+                "failed": site.failed,
+                "rejected": site.rejected,
                 "seen_at": max(site.seen_at or 0.0, heard.get(site.name, 0.0)) or None,
             }
             for site in (self._facts.sites[:ROWS] if self._facts else ())

@@ -82,7 +82,8 @@ Section = tuple[Picture, str, Markup, str]
 
 def _draw(runs: list[RunData], out: Path) -> tuple[list[Section], list[str]]:
     """Draw and save the figures. Returns those for the page, and why others are missing."""
-    sections, left_out = [], []
+    sections = []
+    left_out = []
     series = series_of(runs)
     drawn = {
         "all": runs,

@@ -134,7 +134,8 @@ def _labels(firsts: Sequence[RunData]) -> list[str]:
     short = Counter(name.rpartition(".")[2] for name in names)
     labels = []
     for index, run in enumerate(firsts):
-        own, words = not_defaults(run.experiment), []
+        own = not_defaults(run.experiment)
+        words = []
         for name in names:
             if name in own or name == "aggregation.strategy":
                 key = name.rpartition(".")[2]
