@@ -7,18 +7,21 @@ import json
 import os
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from pathlib import Path
 
 from pydantic import BaseModel
 
+from fluffle.base.outputs import trying_to
 from fluffle.plugins.registry import restored
 from fluffle.schemas.provenance import DataDescription, ExampleFacts
 
-#: The environment variable with the file of the ``_Run``, which worker processes inherit.
+#: The environment variable with the ``_Run`` as JSON, which worker processes inherit. If the JSON is
+#: too long for a variable, the variable has the path of a file.
 _RUN = "FLUFFLE_READINGS"
+_MAX_VARIABLE = 16_000
 
 
 class _Run(BaseModel, frozen=True):
@@ -39,7 +42,7 @@ class _Run(BaseModel, frozen=True):
         """A hash of all that affects the readers; "" for a new run."""
         if not (self.earlier.read_as or self.earlier.files):
             return ""
-        return hashlib.sha256(self.earlier.model_dump_json(exclude={"parts"}).encode()).hexdigest()
+        return hashlib.sha256(self.earlier.model_dump_json().encode()).hexdigest()
 
     def name_of(self, path: Path, choice: str) -> str:
         """Returns a reading's name in the description, such as ``visits.csv (pain)``."""
@@ -71,11 +74,16 @@ def reading_as(earlier: DataDescription, task: str, root: Path) -> Iterator[None
 
     task: the name of the run's task. root: the folder or file of the task's data.
     """
-    run = _Run(task=task, root=root.resolve(), earlier=earlier)
-    with tempfile.TemporaryDirectory() as folder, restored(_RUN):
-        file = Path(folder) / "readings.json"
-        file.write_text(json.dumps(run.model_dump(mode="json")), encoding="utf-8")
-        os.environ[_RUN] = str(file)
+    run = _Run(task=task, root=root.resolve(), earlier=earlier.model_copy(update={"parts": {}}))
+    text = json.dumps(run.model_dump(mode="json"))
+    with ExitStack() as stack:
+        stack.enter_context(restored(_RUN))
+        if len(text) > _MAX_VARIABLE:
+            with trying_to("write a temporary file"):
+                file = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "readings.json"
+                file.write_text(text, encoding="utf-8")
+            text = str(file)
+        os.environ[_RUN] = text
         yield
 
 
@@ -124,10 +132,11 @@ def readings_of_run(lines: Sequence[str]) -> dict[str, Reading]:
 
 
 def _present_run() -> _Run | None:
-    file = os.environ.get(_RUN)
-    return None if file is None else _run_in(file)
+    value = os.environ.get(_RUN)
+    return None if value is None else _run_in(value)
 
 
 @lru_cache(maxsize=2)
-def _run_in(file: str) -> _Run:
-    return _Run.model_validate(json.loads(Path(file).read_bytes()))
+def _run_in(value: str) -> _Run:
+    text = value if value.startswith("{") else Path(value).read_text(encoding="utf-8")
+    return _Run.model_validate(json.loads(text))

@@ -204,14 +204,14 @@ def state_of(ledger: LedgerReader, client: str) -> Tensors:
         )
     name = ledger.client_states().get(client, "")
     states = ClientStates(ledger.folder / STATES)
-    found = states.load(ledger.meta["run_id"], client, name) if name else None
+    state = states.load(ledger.meta["run_id"], client, name) if name else None
     states.close()
-    if found is None:
+    if state is None:
         raise UserError(
             f"{ledger.folder / STATES} has no state of client {client}. Either the client has not "
             "trained yet, or its state is on the worker's machine."
         )
-    return found
+    return state
 
 
 def _write_npz(path: Path, weights: Weights, state: Tensors | None) -> None:

@@ -18,12 +18,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fluffle.aggregator.ledger.provenance import ARCHITECTURE, CODE, named_classes, stages_of
+from fluffle.aggregator.ledger.provenance import ARCHITECTURE, CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.record import data_of
 from fluffle.aggregator.ledger.seal import hash_of
 from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.base.errors import describe
-from fluffle.plugins.code_files import imported_from
+from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.plugins.registry import usual_code
 from fluffle.plugins.user_code import HERE, forget_changed
 from fluffle.schemas import Plan, Tensors, UserError
@@ -72,18 +72,27 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
         data = None
     code = folders[0]
     with ExitStack() as stack:
-        has_copy = stage.code_sha256 is not None and named_classes(experiment)
-        if (
-            has_copy
-            and not places.accept_changes
-            and not experiment.task.name.startswith(HERE + ":")
-        ):
+        needs_own_code = stage.code_sha256 is not None and not places.accept_changes
+        if needs_own_code and experiment.task.name.startswith(f"{HERE}:"):
+            _warn_if_defined_again(experiment.task.name, stage, folder)
+        elif needs_own_code:
             code = _unchanged([*folders, (folder / CODE).absolute()], stage, folder)
             if code not in folders:
                 stack.enter_context(imported_from(code, stage.code))
                 data = data or _folder_of_changed(folders, stage, code)
         stack.enter_context(reading_as(stage.data, experiment.task.name, data or code))
         yield Plan.of(experiment, "delta", code=code, data=data)
+
+
+def _warn_if_defined_again(task: str, stage: Stage, folder: Path) -> None:
+    """The copy of a class that was passed in Python cannot be executed, as it lacks its imports."""
+    has_changed = changed_file(stage, files_of([task], Path())) is not None
+    if has_changed and not (folder / ARCHITECTURE).exists():
+        _log.warning(
+            "The task was defined again after the run, and the model is built from the new "
+            "definition. %s has the run's definition.",
+            folder / CODE,
+        )
 
 
 def _unchanged(folders: list[Path], stage: Stage, run_folder: Path) -> Path:

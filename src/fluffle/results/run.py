@@ -203,8 +203,8 @@ class Run:
             problems = checks.verify(ledger)
             if problems or not replay:
                 return Verified(tuple(problems))
-            found = checks.replay(ledger)
-        return Verified((found.problem,) if found.problem else (), str(found))
+            replayed = checks.replay(ledger)
+        return Verified((replayed.problem,) if replayed.problem else (), str(replayed))
 
     # ---- in a notebook
 

@@ -11,6 +11,7 @@ import json
 import logging
 import statistics
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -56,22 +57,32 @@ _OTHERS = (
 )
 
 
+@dataclass(frozen=True)
+class RunResults:
+    """What a table shows of one run."""
+
+    folder: Path
+    experiment: Experiment
+    #: The seed, the status, the metrics and the costs, by column.
+    results: Row
+
+
 def run_folders(folders: Sequence[Path]) -> list[Path]:
     """Returns the folders of all runs in these folders.
 
     Each folder can be a run, a sweep, or a folder that contains runs. Runs without any version are
     left out. The runs of a sweep are in the order of its plan, and other runs are sorted by name.
     """
-    found: list[Path] = []
+    places_of_runs: list[Path] = []
     for folder in folders:
         if is_sweep(folder):
             places = [folder / cell.folder for cell in load_plan(folder).cells]
-            found += [place for place in places if _has_version(place)]
+            places_of_runs += [place for place in places if _has_version(place)]
         elif runs := [] if (folder / LEDGER).is_file() else sorted(folder.glob(f"*/{LEDGER}")):
-            found += [run.parent for run in runs if _has_version(run.parent)]
+            places_of_runs += [run.parent for run in runs if _has_version(run.parent)]
         else:
-            found.append(folder)
-    return found
+            places_of_runs.append(folder)
+    return places_of_runs
 
 
 def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
@@ -85,33 +96,27 @@ def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
     """
     places = run_folders(folders)
     names = names_of(places)
-    read = results_of(places, target)
-    experiments = [experiment for experiment, _ in read]
-    named = {n for e in experiments for n in not_defaults(e)} - {"experiment.seed"}
-    differ = {n: v for n, v in differences(experiments).items() if n in named}
-    variants = variants_in(read)
-    taken = {name for _, result in read for name in result}
+    runs = results_of(places, target)
+    experiments = [run.experiment for run in runs]
+    named = {key for experiment in experiments for key in not_defaults(experiment)}
+    named.discard("experiment.seed")
+    differ = {key: values for key, values in differences(experiments).items() if key in named}
+    variants = variants_of({run.folder: run.experiment for run in runs})
+    taken = {name for run in runs for name in run.results}
     rows = []
-    for index, (experiment, result) in enumerate(read):
-        row: Row = {"run": result.pop("run")}
-        row |= {NAME: names.get(Path(row["run"]))} if names else {}
-        row |= {_short(name, differ, taken): values[index] for name, values in differ.items()}
-        row |= variants[Path(row["run"])]
-        rows.append(row | {"seed": experiment.experiment.seed} | result)
+    for index, run in enumerate(runs):
+        row: Row = {"run": str(run.folder)}
+        if names:
+            row[NAME] = names.get(run.folder)
+        row |= {_short(key, differ, taken): values[index] for key, values in differ.items()}
+        rows.append(row | variants[run.folder] | run.results)
     return rows
 
 
-def results_of(places: Sequence[Path], target: float | None) -> list[tuple[Experiment, Row]]:
-    """Returns the experiment and the results of each run, as for ``rows_of``. Raises: UserError."""
+def results_of(places: Sequence[Path], target: float | None) -> list[RunResults]:
+    """Returns the results of each run, as for ``rows_of``. Raises: UserError."""
     check_target(target)
     return of_each(places, lambda folder: _read(folder, target))
-
-
-def variants_in(
-    read: Sequence[tuple[Experiment, Row]], warn: bool = True
-) -> dict[Path, dict[str, str]]:
-    """Returns ``variants_of`` for the result of ``results_of``."""
-    return variants_of({Path(result["run"]): experiment for experiment, result in read}, warn)
 
 
 def check_target(target: float | None) -> None:
@@ -131,20 +136,20 @@ def over_seeds(rows: Sequence[Row], settings: Sequence[str]) -> list[Row]:
         groups.setdefault(key, []).append(row)
     others = (*_NAMES, *settings, "reached", "stopped_at")
     numbers = [name for name in columns(rows) if name not in others]
-    result = []
+    table = []
     for group in groups.values():
-        made: Row = {name: group[0].get(name) for name in settings}
-        made["seeds"] = len(group)
+        means: Row = {name: group[0].get(name) for name in settings}
+        means["seeds"] = len(group)
         for name in numbers:
             values = [row[name] for row in group if isinstance(row.get(name), int | float)]
-            made[name] = statistics.fmean(values) if values else None
-            made[f"{name}_std"] = statistics.stdev(values) if len(values) > 1 else None
+            means[name] = statistics.fmean(values) if values else None
+            means[f"{name}_std"] = statistics.stdev(values) if len(values) > 1 else None
         if "reached" in group[0]:
-            made["reached"] = sum(row["reached"] for row in group)
+            means["reached"] = sum(row["reached"] for row in group)
         if "stopped_at" in group[0]:  # a halving treats all seeds of a setting alike
-            made["stopped_at"] = group[0]["stopped_at"]
-        result.append(made)
-    return result
+            means["stopped_at"] = group[0]["stopped_at"]
+        table.append(means)
+    return table
 
 
 def warn_of_unlike(rows: Sequence[Row]) -> None:
@@ -158,10 +163,10 @@ def warn_of_unlike(rows: Sequence[Row]) -> None:
             ", ".join(going),
         )
     names = settings_in(rows)
-    found = over_seeds(rows, names)
-    if len({row["seeds"] for row in found}) > 1:
-        labels = (row.get(NAME) or label_of({name: row[name] for name in names}) for row in found)
-        counts = (f"{label}: {row['seeds']}" for label, row in zip(labels, found, strict=True))
+    means = over_seeds(rows, names)
+    if len({row["seeds"] for row in means}) > 1:
+        labels = (row.get(NAME) or label_of({name: row[name] for name in names}) for row in means)
+        counts = (f"{label}: {row['seeds']}" for label, row in zip(labels, means, strict=True))
         _log.warning("The settings have different numbers of seeds (%s)", "; ".join(counts))
 
 
@@ -185,13 +190,13 @@ def settings_in(rows: Sequence[Row]) -> list[str]:
     """Returns the names of the columns with settings. They are between the run's name and the seed.
     In a table with one row for each setting, they are to the left of ``seeds``.
     """
-    found: list[str] = []
+    settings: list[str] = []
     for names in map(list, rows):
         if "seed" in names:
-            found += names[1 : names.index("seed")]
+            settings += names[1 : names.index("seed")]
         elif "seeds" in names:
-            found += names[: names.index("seeds")]
-    return list(dict.fromkeys(found))
+            settings += names[: names.index("seeds")]
+    return list(dict.fromkeys(settings))
 
 
 def write_rows(
@@ -266,17 +271,17 @@ def caption_of(rows: Sequence[Row], run: Run, over_seeds: bool = True) -> str:
 def _troubles(experiment: Experiment) -> dict[str, str]:
     """Returns a text for each key that makes the simulated devices unreliable."""
     devices = (experiment.devices or DevicesTable()).with_preset
-    found = {}
+    texts = {}
     if devices.delay_s:
-        found["delay_s"] = f"delays of about {devices.delay_s:g} s"
+        texts["delay_s"] = f"delays of about {devices.delay_s:g} s"
     if devices.availability not in (None, "always"):
-        found["availability"] = "clients that are sometimes absent"
+        texts["availability"] = "clients that are sometimes absent"
     if devices.dropout:
-        found["dropout"] = f"{devices.dropout * 100:.3g} % of the trainings lost"
-    return found
+        texts["dropout"] = f"{devices.dropout * 100:.3g} % of the trainings lost"
+    return texts
 
 
-def _read(folder: Path, target: float | None) -> tuple[Experiment, Row]:
+def _read(folder: Path, target: float | None) -> RunResults:
     with opened(folder) as ledger:
         meta = ledger.meta
         if "experiment" not in meta or ledger.latest_version() < 0:
@@ -284,13 +289,13 @@ def _read(folder: Path, target: float | None) -> tuple[Experiment, Row]:
         summary = summarise(ledger)
         spent = {} if target is None else _at(ledger, target)
         experiment = ledger.experiment
-    result: Row = {"run": str(folder), "status": summary["status"]}
+    result: Row = {"seed": experiment.experiment.seed, "status": summary["status"]}
     result |= _beside_own_columns(summary["metrics"])
     result |= {f"client_{name}": v for name, v in (summary["by_client"] or {}).items()}
     result |= {name: summary[name] for name in _COUNTS}
     result["rejected"] = sum(summary["updates_rejected"].values())
     result["time_s"] = summary["wall_s"]
-    return experiment, result | spent
+    return RunResults(folder, experiment, result | spent)
 
 
 def _beside_own_columns(metrics: Row) -> Row:

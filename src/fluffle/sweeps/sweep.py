@@ -19,6 +19,7 @@ from fluffle.results.frames import frame, warn_of_missing
 from fluffle.results.paper_tables import NAME
 from fluffle.results.run import Run
 from fluffle.results.run_folders import new_folder
+from fluffle.results.variants import variants_of
 from fluffle.runner.placement import CLOCKS
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import log as experiment_log
@@ -93,19 +94,20 @@ class Sweep:
         With halving, the dict also has ``stopped_at``: the rung at which the run's setting stopped,
         or None.
         """
-        read = results.results_of([run.folder for run in self], target)
-        settings = self._settings({"seed", *(name for _, result in read for name in result)})
+        runs = results.results_of([run.folder for run in self], target)
+        settings = self._settings({"seed", *(name for run in runs for name in run.results)})
         ladder = self.plan.ladder(self.folder)
         stopped = ladder.stopped_at() if ladder else {}
-        variants = results.variants_in(read, warn=not self._has_warned)
+        experiments = {run.folder: run.experiment for run in runs}
+        variants = variants_of(experiments, warn=not self._has_warned)
         self._has_warned = True
         rows = []
-        for experiment, result in read:
-            folder = Path(result.pop("run"))
-            name = folder.name
-            row = {"run": name, **settings[name], **variants[folder]}
-            row |= {"seed": experiment.experiment.seed, **result}
-            rows.append(row | ({"stopped_at": stopped.get(name)} if ladder else {}))
+        for run in runs:
+            name = run.folder.name
+            row = {"run": name, **settings[name], **variants[run.folder], **run.results}
+            if ladder:
+                row["stopped_at"] = stopped.get(name)
+            rows.append(row)
         return rows
 
     def table_rows(self, target: float | None = None) -> list[dict[str, Any]]:
@@ -265,12 +267,12 @@ def sweep(
     folder = Path(out) if out else new_folder(f"sweep-{name}")
     plan = save_plan(plan, folder, accept_changes)
     try_again(folder, plan)
-    made = Sweep(folder, data=data and Path(data).resolve())
+    this_sweep = Sweep(folder, data=data and Path(data).resolve())
     until = math.inf if seconds is None else time.time() + seconds
     with (
         data_at(None if data is None else Path(data)),
         logs.shown() if progress else nullcontext(),
-        SweepDisplay(folder, made.plan, shown=progress) as display,
+        SweepDisplay(folder, this_sweep.plan, shown=progress) as display,
     ):
         look_now = partial(display.look, now=True)  # shows which settings continue
         try:
@@ -278,14 +280,20 @@ def sweep(
                 stopped = work_in_processes(folder, jobs, display.look, until, accept_changes)
             else:
                 stopped = work(
-                    folder, made.plan, slots, display.show_end, look_now, until, accept_changes
+                    folder,
+                    this_sweep.plan,
+                    slots,
+                    display.show_end,
+                    look_now,
+                    until,
+                    accept_changes,
                 )
         except KeyboardInterrupt:
             stopped = True
-    made.write_tables(target)
+    this_sweep.write_tables(target)
     if stopped:
-        raise SweepStopped(made)
-    return made
+        raise SweepStopped(this_sweep)
+    return this_sweep
 
 
 def _drawn(
@@ -297,7 +305,7 @@ def _drawn(
     """Returns the grid, or settings drawn from it. Raises: UserError."""
     if random is not None:
         values = grid.items() if isinstance(grid, Mapping) else ()
-        lists = {key: one for key, one in values if not isinstance(one, Mapping)}
+        lists = {key: choices for key, choices in values if not isinstance(choices, Mapping)}
         if len(lists) < len(grid):
             raise UserError("A random search needs a dict with values for each key.")
         return draws(lists, random, resolve(source, overrides).experiment.experiment.seed)

@@ -11,7 +11,7 @@ from PIL import Image
 
 import fluffle as fl
 from fluffle.schemas.data import PartitionTable, TaskTable
-from fluffle.schemas.provenance import DataDescription
+from fluffle.schemas.provenance import DataDescription, ExampleFacts
 from fluffle.worker.tasks.description import describe
 from fluffle.worker.tasks.readings import reading_as
 from fluffle.worker.tasks.task import examples_of
@@ -81,3 +81,12 @@ def test_a_script_that_reads_before_the_run_is_told_the_order_of_classes(tmp_pat
         described(fl.read_images(tmp_path, size=(2, 2)))
     in_text_order = fl.read_images(tmp_path, size=(2, 2), class_order="text")
     assert described(in_text_order).parts["dataset()"].classes == ("10", "2")
+
+
+def test_a_table_with_many_columns_keeps_their_order(tmp_path: Path) -> None:
+    names = tuple(f"gene_{number:0100}" for number in range(200))
+    (tmp_path / "t.csv").write_text(f"{','.join(names[::-1])},y\n{'1,' * 199}2,0\n")
+    before = ExampleFacts(count=1, inputs="float32[200]", columns=names, fingerprint="")
+    with reading_as(DataDescription(files={"t.csv (y)": before}), "task.py:Mine", tmp_path):
+        data = fl.read_csv(tmp_path / "t.csv", target="y")
+    assert (data.columns, data.x[0, 0]) == (names, 2)
