@@ -135,7 +135,7 @@ def test_what_was_kept_from_another_base_is_trained(toy: Path) -> None:
     run(toy, "part", versions=10)
     code = toy.parent / "clouds.py"
     code.write_text(code.read_text().replace("np.zeros(3, np.float32)", "np.ones(3, np.float32)"))
-    part = run(toy, "part")
+    part = run(toy, "part", accept_changes=True)
     # Then nothing of it is taken
     assert record(part.folder) == record(run(toy, "whole").folder)
 

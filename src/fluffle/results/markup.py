@@ -58,9 +58,7 @@ _IN_UTF8 = "–—…‘’“”·×÷°§†‡•€£¥©®™←→↑↓½
 #: Latin letters that LaTeX's default font encoding lacks.
 _NOT_IN_OT1 = "ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲųſ"
 #: Backslashes before these characters are printed by some dialects of Markdown.
-_ENTITIES = str.maketrans(
-    {"&": "&amp;", "<": "&lt;", ">": "&gt;", "~": "&#126;", "$": "&#36;", "\n": " "}
-)
+_ENTITIES = str.maketrans({"<": "&lt;", ">": "&gt;", "~": "&#126;", "$": "&#36;", "\n": " "})
 
 
 def in_latex(text: str) -> str:
@@ -80,6 +78,7 @@ def in_markdown(text: str) -> str:
     """Returns the text for a cell or the caption of a table in Markdown."""
     # An underscore between two letters or digits starts no emphasis.
     escaped = re.sub(r"[\\`*\[\]|]|^#|(?<![^\W_])_|_(?![^\W_])", r"\\\g<0>", text)
+    escaped = re.sub(r"&(?=#?\w+;)", "&amp;", escaped)
     return escaped.translate(_ENTITIES)
 
 

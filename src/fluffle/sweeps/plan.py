@@ -291,15 +291,16 @@ def _with_known(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPl
             continue
         # FedAvg and FedAvg* have the same folder, and on some disks also fedavg.
         place = cell.folder
-        if (other := by_folder.get(place.casefold())) is not None:
-            if cell.name and cell.name == other.name:
-                raise _another(
-                    folder, "the sweep in this folder uses one of these names for other settings"
-                )
+        other = by_folder.get(place.casefold())
+        if other is not None and not (cell.name and cell.name == other.name):
             start, _, seed = place.rpartition(",")
             place = f"{start}-{short_hash(_identity(cell.settings, 0))},{seed}"
         cells.append(replace(cell, folder=place))
         by_folder[place.casefold()] = cells[-1]
+    if len({cell.folder for cell in cells}) < len(cells):
+        raise _another(
+            folder, "the sweep in this folder uses one of these names for other settings"
+        )
     return replace(plan, cells=tuple(cells))
 
 
