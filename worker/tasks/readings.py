@@ -18,8 +18,8 @@ from fluffle.base.outputs import trying_to
 from fluffle.plugins.registry import restored
 from fluffle.schemas.provenance import DataDescription, ExampleFacts
 
-#: The environment variable with the ``_Run`` as JSON, which worker processes inherit. If the JSON is
-#: too long for a variable, the variable has the path of a file.
+#: The environment variable with the ``_Run`` as JSON, which worker processes inherit. If the JSON
+#: is too long for a variable, the variable has the path of a file.
 _RUN = "FLUFFLE_READINGS"
 _MAX_VARIABLE = 16_000
 
