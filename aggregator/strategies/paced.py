@@ -186,7 +186,7 @@ def _watched(state: State) -> Sum:
 
 def _next_gain(state: State, gain: float) -> float:
     """Returns the gain after a lap, from the angle between this lap and the one before it."""
-    lap = _watched(state) - state[_LAST_MARK]
+    lap = np.subtract(_watched(state), state[_LAST_MARK])
     earlier_lap = np.subtract(state[_LAST_MARK], state[_EARLIER_MARK])
     # Unlike np.dot, fsum gives the same bits on every machine, which a replay needs.
     lengths = math.sqrt(math.fsum(lap * lap)) * math.sqrt(math.fsum(earlier_lap * earlier_lap))
