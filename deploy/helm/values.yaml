@@ -30,7 +30,7 @@ experiment: |
   [experiment]
   name = "mnist"
   seed = 42
-  versions = 60
+  versions = 80
 
   [task]
   name = "mnist-mlp"

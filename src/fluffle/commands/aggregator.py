@@ -53,6 +53,7 @@ def aggregator(
     from fluffle.aggregator.run_context import RunContext
     from fluffle.aggregator.service import AggregatorService
     from fluffle.aggregator.strategies.registry import make_strategy
+    from fluffle.aggregator.strategies.stability import warn_if_unstable
     from fluffle.base.signals import stopping
     from fluffle.broker.admin.consumer_timeout import warn_if_too_short
     from fluffle.broker.rabbitmq.broker import HEARTBEAT_S
@@ -78,6 +79,7 @@ def aggregator(
     check_travels(experiment)
     check_helper_key(experiment)
     check_folder(out)
+    warn_if_unstable(experiment, experiment.in_flight)
     if replicate and experiment.aggregation.keep_updates:
         raise UserError(
             "--replicate copies the run through the broker, but the broker cannot keep every "
