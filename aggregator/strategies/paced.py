@@ -48,7 +48,8 @@ from fluffle.schemas import ClientUpdate, Experiment, Tensors
 
 #: A gain of 1 moves the model as fast as synchronous rounds do. Above pi / 2, a model whose clients
 #: reach their optimum in one training swings more and more.
-MIN_GAIN, MAX_GAIN = 0.5, 1.4
+MIN_GAIN = 0.5
+MAX_GAIN = 1.4
 #: The cosine between two laps at which the gain stays the same.
 STRAIGHT = 0.3
 #: Updates that are more than this many times as stale as usual count less.
@@ -61,7 +62,8 @@ _STRIDE = 2_147_483_647
 
 _PACE = "server/pace"
 #: The watched values at the ends of the last lap and of the lap before it.
-_LAST_MARK, _EARLIER_MARK = "server/lap/last", "server/lap/earlier"
+_LAST_MARK = "server/lap/last"
+_EARLIER_MARK = "server/lap/earlier"
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,8 @@ SYMPTOMS = re.findall(r"^\| ([^|]*`[^|]*)\|", text_of("docs/troubleshooting.md")
 @cache
 def said() -> list[str]:
     """Every string of the code, `…` for what is filled in, and the Makefile's."""
-    texts = re.findall(r'"([^"\n]+)"', (ROOT / "Makefile").read_text())
+    shell = text_of("Makefile") + text_of("scripts/find-python")
+    texts = re.findall(r'"([^"\n]+)"', shell)
     for room in modules.ROOMS:
         for path in (ROOT / room).rglob("*.py"):
             for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):

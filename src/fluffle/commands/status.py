@@ -80,7 +80,9 @@ def of_folder(folder: Path) -> dict[str, Any]:
     live = glimpse_in(folder, now.run_id) if status == "running" else None
     free = shutil.disk_usage(folder).free
     return {
-        **{"run_id": now.run_id, "status": status, "detail": now.detail},
+        "run_id": now.run_id,
+        "status": status,
+        "detail": now.detail,
         "versions": max(0, now.version),
         "waits": (
             "" if status == "finished" else why_no_room(free, max(_sizes_in(folder / "weights")))
@@ -120,7 +122,8 @@ def of_broker(url: str, federation: str) -> dict[str, Any]:
     from fluffle.broker.admin.inspection import inspect_federation, last_glimpse
     from fluffle.monitor.standstill import why_it_waits, why_nobody_leads
 
-    view, live = inspect_federation(url, federation), last_glimpse(url, federation)
+    view = inspect_federation(url, federation)
+    live = last_glimpse(url, federation)
     newest = view.newest
     keys = ("run_id", "epoch", "version", "attempt", "final")
     return {
@@ -133,8 +136,12 @@ def of_broker(url: str, federation: str) -> dict[str, Any]:
         "unseen": view.unseen,
         "live": live
         and {
-            **{"run_id": live.run_id, "status": live.ended or "running", "host": live.host},
-            **{"version": live.version, "of_versions": live.of_versions, "at": live.at},
+            "run_id": live.run_id,
+            "status": live.ended or "running",
+            "host": live.host,
+            "version": live.version,
+            "of_versions": live.of_versions,
+            "at": live.at,
             "trained_on": sorted({worker.trained_on for worker in live.present} - {""}),
             "waits": why_nobody_leads("stopped", None)
             if view.led is False and live.ended in ("", "stopped")
@@ -188,7 +195,8 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
         last = ", the last" if newest["final"] else ""
         model = f"version {newest['version']} of run {newest['run_id']}{last}"
     leads = {True: "an aggregator leads", False: "no aggregator leads", None: "not visible"}
-    live, state = broker["live"], []
+    live = broker["live"]
+    state = []
     if live:
         state.append(("run", f"{live['run_id']}: {live['status']}"))
         state += [("waits", live["waits"])] if live["waits"] else []

@@ -144,7 +144,8 @@ def worker(
         metrics = WorkerMetrics(registry, slots)
         states = ClientStates(state or state_folder(), memory_bytes=0)
         turnstile = Turnstile(slots)
-        services, ports = {}, []
+        services = {}
+        ports = []
         for one, broker in brokers.items():
             port = broker.worker(name, slots)
             stack.callback(port.close)

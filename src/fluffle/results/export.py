@@ -162,7 +162,8 @@ def save_models(folder: Path, code: Path | None = None) -> None:
             else:
                 trying(task, lambda: _write_from_task(path, weights, plan))
 
-        last_file, best_file = folder / f"model{suffix}", folder / f"best{suffix}"
+        last_file = folder / f"model{suffix}"
+        best_file = folder / f"best{suffix}"
         write(last_file, last)
         _write_names(last_file, last_stage(folder).data.of_model, task)
         if best is not None and best.version == last.version:

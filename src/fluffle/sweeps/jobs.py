@@ -143,14 +143,16 @@ class _Worker:
         from fluffle.runner.placement import Placement
         from fluffle.worker.checks import model_warnings
 
-        before, self.advised = self.advised, True
+        before = self.advised
+        self.advised = True
         try:
             with (
                 logs.silenced(model_warnings.log) if before else nullcontext(),
                 _only_warnings(),
                 Display(cell.label, quiet=True) as display,
             ):
-                code, clock = cell.resolved.code, self.plan.clock
+                code = cell.resolved.code
+                clock = self.plan.clock
                 folder = self.folder / cell.folder
                 run = RunContext(
                     cell.resolved.experiment,
@@ -173,7 +175,8 @@ def try_again(folder: Path, plan: SweepPlan) -> None:
         ladder.forget_failed()
     for cell in plan.cells:
         place = folder / cell.folder
-        experiment, code = cell.resolved.experiment, cell.resolved.code
+        experiment = cell.resolved.experiment
+        code = cell.resolved.code
         if has_failed(place) and code_change(place, recorded(place), experiment, code):
             shutil.rmtree(place)
         (place / FAILED).unlink(missing_ok=True)
@@ -206,7 +209,8 @@ def work_in_processes(
 
     with stopping(stop):
         for number in range(jobs):
-            words, log = [str(folder), str(until)], place / f"job-{number}.log"
+            words = [str(folder), str(until)]
+            log = place / f"job-{number}.log"
             processes.append(start("fluffle.sweeps.jobs", words, log, environment))
         try:
             while any(process.poll() is None for process in processes):

@@ -43,8 +43,11 @@ _log = logging.getLogger(__name__)
 
 #: The ending of files in each format.
 SUFFIXES = {
-    **{"csv": ".csv", "parquet": ".parquet", "json": ".json"},
-    **{"latex": ".tex", "markdown": ".md"},
+    "csv": ".csv",
+    "parquet": ".parquet",
+    "json": ".json",
+    "latex": ".tex",
+    "markdown": ".md",
 }
 #: Columns from a run's summary, besides its metrics.
 _COUNTS = ("versions", "updates_counted", "dropouts", "failures", "bytes_up", "bytes_down")
@@ -52,8 +55,17 @@ _COUNTS = ("versions", "updates_counted", "dropouts", "failures", "bytes_up", "b
 _NAMES = ("run", "status", "seed")
 #: All further columns that are neither settings nor metrics.
 _OTHERS = (
-    *(NAME, CODE_HASH, DATA_HASH, "seeds", "rejected", "time_s", "stopped_at"),
-    *("reached", "target_updates", "target_time_s", "target_bytes"),
+    NAME,
+    CODE_HASH,
+    DATA_HASH,
+    "seeds",
+    "rejected",
+    "time_s",
+    "stopped_at",
+    "reached",
+    "target_updates",
+    "target_time_s",
+    "target_bytes",
 )
 
 
@@ -237,7 +249,8 @@ def caption_of(rows: Sequence[Row], run: Run, over_seeds: bool = True) -> str:
 
     run: any of the runs. over_seeds: whether the table has means over the seeds.
     """
-    experiment, is_virtual = run.experiment, run.clock == "virtual"
+    experiment = run.experiment
+    is_virtual = run.clock == "virtual"
     differ = {name.rpartition(".")[2] for name in settings_in(rows)}
     seeds = sorted({row["seed"] for row in rows})
     are_in_order = len(seeds) > 1 and seeds == [*range(seeds[0], seeds[-1] + 1)]
@@ -252,7 +265,8 @@ def caption_of(rows: Sequence[Row], run: Run, over_seeds: bool = True) -> str:
     if any(row["versions"] >= until.versions for row in rows):
         facts["versions"] = f"{until.versions:,} versions"
     if until.max_minutes and any(row["time_s"] >= until.max_minutes * 60 for row in rows):
-        facts["max_minutes"] = f"{until.max_minutes:g} min{' of virtual time' * is_virtual}"
+        unit = "min of virtual time" if is_virtual else "min"
+        facts["max_minutes"] = f"{until.max_minutes:g} {unit}"
     if until.target_accuracy:
         facts["target_accuracy"] = f"stopped at {until.target_accuracy * 100:.4g} % accuracy"
     if differ & {"kind", "alpha"}:

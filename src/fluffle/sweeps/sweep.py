@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 #: Tables in a sweep's folder: a row for each run, and a row for each setting over its seeds.
-RUNS, TABLE = "runs.csv", "table.csv"
+RUNS = "runs.csv"
+TABLE = "table.csv"
 
 
 class SweepStopped(OneLine, KeyboardInterrupt):
@@ -56,7 +57,8 @@ class Sweep:
 
     def __init__(self, folder: str | Path, *, data: str | Path | None = None) -> None:
         """data: as for ``fl.load``. Raises: UserError if the folder does not contain a sweep."""
-        self.folder, self._data = Path(folder), data
+        self.folder = Path(folder)
+        self._data = data
         self.plan: SweepPlan = load_plan(self.folder)
         #: Whether the user knows already if the runs have different code or data.
         self._has_warned = False
@@ -183,7 +185,8 @@ class Sweep:
         """
         short = {key: key.rpartition(".")[2] for key in self.plan.keys}
         names = [*short.values(), *taken]
-        names += [NAME] * self.plan.has_names
+        if self.plan.has_names:
+            names.append(NAME)
         alone = {k: s if names.count(s) == 1 else k for k, s in short.items()}
         return {
             cell.folder: {

@@ -107,8 +107,8 @@ class Trainer(ModelTrainer):
         """
         if type(self) is Trainer and type(self._algorithm).before is Algorithm.before:
             # If a step makes the optimizer's variables, TensorFlow traces the step twice.
-            assert self._local_optimizer
-            assert self._training
+            _ = self._local_optimizer
+            _ = self._training  # the first use of this property traces the training
 
     def train(
         self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
@@ -173,7 +173,8 @@ class Trainer(ModelTrainer):
 
     def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
         """Run one local training of the whole model. ``purpose`` selects its random numbers."""
-        weights, indices = self._checked(whole), self._indices_of(job.client)
+        weights = self._checked(whole)
+        indices = self._indices_of(job.client)
         seeds = self._seeds(job, purpose)
         function, execution = self._training
         counts = self._counts(len(indices), job)
@@ -328,17 +329,21 @@ class Trainer(ModelTrainer):
         return loss
 
     def _train_graph(self, early: list[AnyExecution], last: AnyExecution) -> Callable[..., Any]:
-        stages, optimizer = self._stages, self._local_optimizer
+        stages = self._stages
+        optimizer = self._local_optimizer
         loop = Epochs(self.plan.training.batch_size, self._whole is not None, self._stopped)
 
         def train(weights: list[Any], indices: Any, seeds: Any, counts: Any) -> Any:
-            epochs, examples = counts[0], counts[1] if self.plan.training.steps else None
+            epochs = counts[0]
+            examples = counts[1] if self.plan.training.steps else None
             self._assign(weights, seeds[1:])
             optimizer.reset()
             self._values.begin()
-            number, until = tf.constant(0), 0
+            number = tf.constant(0)
+            until = 0
             for i, stage in enumerate(stages):
-                held, is_last = stage.held(self._weights), stage is stages[-1]
+                held = stage.held(self._weights)
+                is_last = stage is stages[-1]
                 until = epochs - 1 if is_last else until + stage.epochs
                 if i < len(early):
                     number = loop.until(until, early[i], indices, seeds[0], number)
