@@ -94,6 +94,7 @@ def test_rounds_average_the_other_clients_and_the_summary_names_the_bad_one(
     screen = io.StringIO()
     print_summary(Console(file=screen, width=200), finished.summary, finished.folder)
     assert f"client {bad} (4 ×): " in screen.getvalue()
+    assert f"failed clients {bad}" in repr(finished)
     assert of_folder(finished.folder)["failed_clients"] == [failed]
 
 
@@ -299,3 +300,25 @@ def test_rounds_of_sites_go_on_without_one_that_stops_and_one_that_is_rejected(
     assert mean_of(finished) == pytest.approx(0.3 * (1 - 0.5**4))
     failed = {entry["client"]: entry["times"] for entry in finished.summary["failed_clients"]}
     assert failed == {"huge": 4, "broken": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flaw", ["raises", deeper("empty")])
+def test_jax_trains_the_other_clients_too(tmp_path: Path, start: Start, flaw: str) -> None:
+    pytest.importorskip("jax")
+    (tmp_path / "halves.py").write_text(KERAS_TASKS)
+    (tmp_path / "halves.toml").write_text(
+        f"""
+        experiment = {{ versions = 4 }}
+        task = {{ name = "halves.py:InMemory", parameters = {{ flaw = "{flaw}", bad = "0" }} }}
+        training = {{ engine = "jax", learning_rate = 0.2 }}
+        participation = {{ mode = "cohort" }}
+        aggregation = {{ strategy = "fedavg" }}
+        """
+    )
+    words = ("--clock", "virtual", "--out", tmp_path / "run", "--json")
+    command = start("run", tmp_path / "halves.toml", *words, fresh=True)
+    assert command.wait() == 0, command.output
+    summary = fl.load(tmp_path / "run").summary
+    assert summary["accuracy"] > 0.9
+    assert [failed["client"] for failed in summary["failed_clients"]] == ["0"]

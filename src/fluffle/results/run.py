@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator import verify as checks
 from fluffle.aggregator.ledger.damage import blamed
+from fluffle.aggregator.ledger.failed_clients import failed_clients
 from fluffle.aggregator.ledger.history import history
 from fluffle.aggregator.ledger.summary import kept_summary, summarise
 from fluffle.aggregator.ledger.view import Facts, facts, opened
@@ -21,6 +22,9 @@ from fluffle.schemas import Experiment, Tensors, UserError
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
+
+#: A run's description names at most so many failed clients.
+_NAMED_CLIENTS = 5
 
 
 @dataclass(frozen=True)
@@ -224,11 +228,15 @@ class Run:
         from fluffle.monitor.display import readable
 
         now = self._facts
+        with opened(self.folder) as ledger:
+            failed = [entry.client for entry in failed_clients(ledger)]
+        named = ", ".join(failed[:_NAMED_CLIENTS]) + (", …" if failed[_NAMED_CLIENTS:] else "")
         return [
             ("status", now.status),
             ("version", f"{max(0, now.version)} of {now.experiment.experiment.versions}"),
             ("updates", f"{now.counted:,}"),
             *([("failures", f"{now.failures:,}")] if now.failures else []),
+            *([("failed clients", named)] if failed else []),
             *readable(now.metrics),
         ]
 

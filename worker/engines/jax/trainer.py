@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -93,8 +94,10 @@ class JaxTrainer(ModelTrainer):
             return chosen
         # Each number of examples, epochs and lanes needs its own program. If clients differ,
         # compiling takes longer than training. So by default, only equal clients train together.
-        clients = range(min(self.plan.task.clients, _COMPARED))
-        shapes = {self.shape(str(client), None) for client in clients}
+        shapes = set()
+        for client in range(min(self.plan.task.clients, _COMPARED)):
+            with suppress(Exception):  # the turn of a bad client reports the error
+                shapes.add(self.shape(str(client), None))
         stragglers = (self.plan.devices or DevicesTable()).with_preset.stragglers
         if stragglers or len(shapes) > 1:
             return 1
