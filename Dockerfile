@@ -44,7 +44,7 @@ RUN pip install --require-hashes --requirement /tmp/requirements.txt && rm /tmp/
 COPY --from=wheel /wheel /tmp/wheel
 RUN pip install --no-deps /tmp/wheel/*.whl
 
-# Every user can write data sets, because compose.yaml uses the id of the owner of ./runs.
+# Every user can write data sets, because services may have other ids: see UID in .env.example.
 RUN useradd --uid 1000 --create-home fluffle && install --directory --mode 1777 /data
 ENV FLUFFLE_DATA=/data XDG_STATE_HOME=/data/state HOME=/tmp
 USER fluffle

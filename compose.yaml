@@ -20,12 +20,24 @@ x-fluffle: &fluffle
     args:
       TENSORFLOW: ${TENSORFLOW:-cpu}
       PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim-bookworm}
-  user: ${UID:-1000}:${GID:-1000} # the owner of ./runs
+  user: ${UID:-1000}:${GID:-1000}
   init: true # passes SIGTERM on to Python
   restart: on-failure:5 # not after `docker kill`, and not after a normal end
   depends_on:
     rabbitmq:
       condition: service_healthy
+
+# The services that use ./runs start as root, and at once become the owner of this folder. So the runs
+# belong to the user who has cloned the repository. With UID in .env, they start as that user.
+x-as-owner: &as-owner
+  user: ${UID:-0}:${GID:-1000}
+  entrypoint:
+    - sh
+    - -c
+    - >-
+      [ "$$(id -u)" = 0 ] || exec fluffle "$$@";
+      exec setpriv $$(stat -c '--reuid=%u --regid=%g' runs) --clear-groups --no-new-privs fluffle "$$@"
+    - fluffle
 
 x-logs: &logs
   FLUFFLE_LOG_LEVEL: ${FLUFFLE_LOG_LEVEL:-info}
@@ -92,7 +104,7 @@ services:
       start_period: 30s
 
   aggregator:
-    <<: *fluffle
+    <<: [*as-owner, *fluffle]
     # With a restart, --exit-code-from would not get its exit code, and an error would stay hidden.
     # A missing broker does not end the aggregator: it waits without a limit.
     restart: ${AGGREGATOR_RESTART:-no}
@@ -134,7 +146,7 @@ services:
   # For commands that read a run: `docker compose run --rm tools export runs/…`. They may load
   # TensorFlow, which does not fit into the aggregator's memory.
   tools:
-    <<: *fluffle
+    <<: [*as-owner, *fluffle]
     profiles: [tools]
     depends_on: {}
     restart: "no"
@@ -184,7 +196,7 @@ services:
   # The live page of the runs in ./runs, on http://127.0.0.1:8080. It reads their ledgers. Its user on
   # the broker cannot read models or updates, and cannot change anything.
   dashboard:
-    <<: *fluffle
+    <<: [*as-owner, *fluffle]
     depends_on:
       passwords:
         condition: service_completed_successfully
@@ -205,6 +217,7 @@ services:
     read_only: true
     tmpfs: [/tmp]
     cap_drop: [ALL]
+    cap_add: [SETUID, SETGID, KILL] # to become the owner of ./runs, and to pass signals on to it
     mem_limit: 256m
 
   # `docker compose --profile monitoring up`: see docs/monitoring.md.

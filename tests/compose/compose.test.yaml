@@ -1,4 +1,4 @@
-# Changes of compose.yaml for the tests: a port for AMQP, and the test's settings instead of .env.
+# Changes of compose.yaml for the tests: a port for AMQP, and the test's own .env and ./runs.
 services:
   rabbitmq:
     ports:
@@ -6,3 +6,10 @@ services:
   aggregator:
     env_file: !override
       - ${SETTINGS}
+    volumes: &runs
+      - ${RUNS}:/fluffle/runs
+  tools:
+    volumes: *runs
+  dashboard:
+    volumes:
+      - ${RUNS}:/fluffle/runs:ro

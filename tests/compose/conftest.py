@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import secrets
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -34,8 +32,9 @@ def stack(engine: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[St
 
     test_run.py, which comes last, takes it down.
     """
-    settings: Path = tmp_path_factory.mktemp("compose") / "settings.env"
-    one = Stack(f"fluffle-test-{secrets.token_hex(3)}", settings)
+    # Root tests a user whose id is not the image's.
+    uid = os.getuid() or 4321
+    one = Stack(tmp_path_factory.mktemp("compose"), uid, os.getgid() or 8765)
     try:
         one.configure(FLUFFLE_EXPERIMENT__VERSIONS=100_000)
         one.compose("build", timeout_s=900.0)

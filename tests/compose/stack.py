@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
-import shutil
+import secrets
 import socket
 import sqlite3
 import subprocess
@@ -26,19 +26,21 @@ PATIENCE_S = 400.0
 class Stack:
     """One project of ``docker compose``, with a run folder of its own."""
 
-    def __init__(self, name: str, settings: Path) -> None:
-        """settings: what a person's .env would be; written here."""
-        self.name = name
-        self.folder = ROOT / "runs" / name
-        # Root tests what anybody else would do: a container that is not root's.
-        self.uid, self.gid = (os.getuid(), os.getgid()) if os.getuid() else (1000, 1000)
-        self._settings = settings
+    def __init__(self, place: Path, uid: int, gid: int) -> None:
+        """place: an empty folder for a person's .env and ./runs.
+        uid, gid: the owner of ./runs. No setting names them.
+        """
+        self.name = f"fluffle-test-{secrets.token_hex(3)}"
+        self.folder = place / "runs" / self.name
+        self.uid = uid
+        self.gid = gid
+        self._settings = place / "settings.env"
         self._ui_port, self._amqp_port, self.page_port = (_free_port() for _ in range(3))
         self._environment = {k: v for k, v in os.environ.items() if not k.startswith("FLUFFLE_")}
         if subprocess.run(["docker", "buildx", "version"], capture_output=True).returncode:
             self._environment["DOCKER_BUILDKIT"] = "0"
-        self.folder.mkdir(parents=True)
-        os.chown(self.folder, self.uid, self.gid)
+        self.folder.parent.mkdir()
+        os.chown(self.folder.parent, uid, gid)
         self.configure()
 
     def configure(self, **settings: object) -> None:
@@ -46,8 +48,7 @@ class Stack:
         lines = {
             "EXPERIMENT": "tests/compose/experiment.toml",
             "RUN": self.name,
-            "UID": self.uid,
-            "GID": self.gid,
+            "RUNS": self.folder.parent,
             "UI_PORT": self._ui_port,
             "AMQP_PORT": self._amqp_port,
             "DASHBOARD_PORT": self.page_port,
@@ -143,7 +144,6 @@ class Stack:
     def remove(self) -> None:
         """Everything, whatever state it is in."""
         self.compose("down", "--volumes", "--timeout", "1")
-        shutil.rmtree(self.folder)
 
 
 def _holds(true: Callable[[], bool]) -> bool:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
 import pytest
+
+import fluffle
+from tests.compose.stack import Stack
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1800)]
 
@@ -57,6 +61,27 @@ def test_a_run_is_scaled_and_loses_workers_aggregator_and_broker_and_still_ends_
     owner = (stack.folder / "ledger.sqlite").stat()
     assert (owner.st_uid, owner.st_gid) == (stack.uid, stack.gid)
 
+    stack.compose("run", "--rm", "tools", "backup", f"runs/{stack.name}", "runs/copy")
+    assert (stack.folder.parent / "copy").stat().st_uid == stack.uid
+
     # And nothing is left when it is taken down
     stack.compose("down", "--volumes")
     assert stack.left() == ""
+
+
+@pytest.mark.usefixtures("engine")
+def test_ten_workers_learn_mnist_as_readme_says(tmp_path):
+    # Given the default experiment, and whoever runs the tests: in CI that is root
+    stack = Stack(tmp_path, os.getuid(), os.getgid())
+    stack.configure(EXPERIMENT="experiments/mnist.toml")
+    try:
+        # When ten workers train it
+        stack.compose("build", timeout_s=900.0)
+        up = ("up", "--scale", "worker=10", "--exit-code-from", "aggregator")
+        stack.compose(*up, timeout_s=900.0)
+    finally:
+        stack.remove()
+    # Then many of them have trained, and the model is as good as that of one worker
+    assert len(stack.workers_since(0)) >= 8
+    assert fluffle.load(stack.folder).accuracy >= 0.97
+    assert (stack.folder / "ledger.sqlite").stat().st_uid == stack.uid
