@@ -22,7 +22,7 @@ from fluffle.worker.engines.tensorflow.batches import Batches, size_of
 from fluffle.worker.engines.tensorflow.gpu import gpu_in_use
 from fluffle.worker.engines.tensorflow.internals import dtype_behind
 from fluffle.worker.engines.tensorflow.xla_trial import xla_failure
-from fluffle.worker.training.variables import layers_of
+from fluffle.worker.keras_internals import layers_of
 
 _log = logging.getLogger(__name__)
 
