@@ -196,7 +196,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
         model = f"version {newest['version']} of run {newest['run_id']}{last}"
     leads = {True: "an aggregator leads", False: "no aggregator leads", None: "not visible"}
     live = broker["live"]
-    state = []
+    state: list[tuple[str, str | None]] = []
     if live:
         state.append(("run", f"{live['run_id']}: {live['status']}"))
         state += [("waits", live["waits"])] if live["waits"] else []
