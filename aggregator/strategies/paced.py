@@ -12,6 +12,8 @@ T, W and K are running means of the staleness, of a buffer's sum of weights, and
 updates. A client with r < 1 answers more often than others, and w_i takes back this advantage. A
 step is never longer than the buffer's mean delta, which is FedAvg's step.
 
+Until the staleness is measured, T is the staleness with all clients training at the same time.
+
 A *lap* is the time of one training: T + 1/2 versions. If the model moves in the same direction in
 two laps, the gain rises. If the model turns, it swings or has arrived, and the gain falls.
 

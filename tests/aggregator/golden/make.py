@@ -436,7 +436,58 @@ OPTIMIZERS = {
     "fedadam": "adam",
     "fedyogi": "yogi",
 }
+
+
+def paced(table, model, buffer, memory):
+    """x <- x + sum_i w_i Delta_i / max(sum_i w_i, W (T + 1/2 + 1/K) / gain), of Fluffle's own"""
+    x = [v for key in model if key.startswith("trainable/") for v in model[key]]
+    start = {"t": 0, "K": 3, "W": 0, "T": 0, "timed": 0, "lap": 0, "gain": 1.4, "marks": [x, x]}
+    p = memory.setdefault("pace", start)
+
+    def full():
+        return (CLIENTS - 1) / p["K"]
+
+    def is_timed(tau):
+        return tau < p["t"] or tau >= full()
+
+    def far():
+        return 4 * (1 + max(p["T"], full()))
+
+    taus = [u["staleness"] for u in buffer]
+    shares = [
+        min(1, (1 + tau) / (1 + p["T"]), far() / (1 + tau)) if is_timed(tau) else 1 for tau in taus
+    ]
+    weights = [u["examples"] * share for u, share in zip(buffer, shares, strict=True)]
+    rate = max(1 / (p["t"] + 1), 1 / (p["T"] + 2))
+    p["W"] += rate * (sum(weights) - p["W"])
+    p["K"] += rate * (len(buffer) - p["K"])
+    timed = [min(tau, far() - 1) for tau in taus if is_timed(tau)]
+    if timed:
+        p["timed"] += len(timed)
+        p["T"] += max(len(timed) / p["timed"], 1 / (p["T"] + 2)) * (statistics.mean(timed) - p["T"])
+    delay = (len(timed) * p["T"] + (len(taus) - len(timed)) * full()) / len(taus)
+    if p["lap"] >= delay + 0.5:
+        earlier, last = p["marks"]
+        if earlier != last:
+            a, b = math.dist(earlier, last), math.dist(last, x)
+            cosine = (math.dist(earlier, x) ** 2 - a * a - b * b) / (2 * a * b)
+            p["gain"] = min(1.4, max(0.5, p["gain"] * (1 + (cosine - 0.3) / 2)))
+        p["marks"], p["lap"] = [last, x], 0
+    divisor = max(sum(weights), p["W"] * (delay + 0.5 + 1 / p["K"]) / p["gain"])
+    p["t"] += 1
+    p["lap"] += 1
+    following = {}
+    for key, values in model.items():
+        if key.startswith("non_trainable/"):
+            following[key] = mean_values(table, buffer, weights, key)
+        else:
+            total = sum_of_deltas(table, buffer, weights, key)
+            following[key] = [v + d / divisor for v, d in zip(values, total, strict=True)]
+    return following
+
+
 RULES = {
+    "paced": paced,
     "fedavg": fedavg,
     "fedbuff": fedbuff,
     "fedasync": fedasync,
@@ -579,6 +630,7 @@ def main():
         table = {"strategy": "fedbuff", "server_optimizer": name, **half, **parameters}
         story(f"fedbuff-{name}", table, BUFFERS)
     table = {"strategy": "ringmaster", "delay_threshold": 3, "server_learning_rate": 0.5}
+    story("paced", {"strategy": "paced"}, [*BUFFERS, *BUFFERS, *BUFFERS, [20, 1, 2], *BUFFERS])
     story("ringmaster", table, THRESHOLD)
     story("rennala", {"strategy": "rennala", "server_learning_rate": 0.5}, IGNORED)
     for name, parameters in {"ca2fl": fresh, "ca2fl-stale": half}.items():
