@@ -180,6 +180,34 @@ def test_the_accuracy_of_masked_sequences_is_that_of_keras(one_hot: bool) -> Non
     assert on_gpu.evaluate(base)[0] == pytest.approx(on_cpu.evaluate(base)[0], abs=1e-5)
 
 
+@pytest.mark.parametrize("text", [deeper(False), True])
+def test_named_inputs_with_and_without_text_train_as_on_a_cpu(text: bool) -> None:
+    words = ["a", "b", "c"]
+
+    class Named(Images):
+        def model(self) -> keras.Model:
+            word = keras.Input((1,), dtype="string" if text else "int16", name="word")
+            image = keras.Input((5, 7), name="image")
+            code = keras.layers.StringLookup(vocabulary=words)(word) if text else word
+            parts = [keras.layers.Embedding(4, 2)(code), image]
+            flat = keras.layers.concatenate([keras.layers.Flatten()(part) for part in parts])
+            outputs = keras.layers.Dense(3, "softmax")(flat)
+            return keras.Model({"word": word, "image": image}, outputs)
+
+        def dataset(self) -> Examples:
+            x, y = super().dataset()
+            word = np.array(words)[y] if text else y.astype("int16")
+            return Examples({"word": word[:, None], "image": x / np.float32(100)}, y)
+
+        test = dataset
+
+        def preprocess(self, x: Any) -> Any:
+            return x
+
+    trainer = check_same(plan_of(Named), ROOMY)
+    assert type(trainer._examples("dataset")) is (FromHost if text else OnGpu)
+
+
 def test_a_stream_trains_as_on_a_cpu() -> None:
     check_same(plan_of(Stream), ROOMY, StreamingTrainer)
 

@@ -50,6 +50,8 @@ class GpuStep:
 
         obstacle: a reason not to try, or "".
         """
+        if not obstacle and gpu_in_use() is not None and (failure := xla_failure()):
+            obstacle = f"XLA fails on this machine ({printable(failure, 200)})"
         if obstacle:
             _say_once(obstacle)
             return
@@ -129,8 +131,6 @@ def xla_obstacle(model: keras.Model) -> str:
         return "XLA supports neither deterministic operations nor Apple's GPUs"
     if model.compiled and not chosen:
         return "model() compiles the model with jit_compile=False"
-    if gpu_in_use() is not None and (failure := xla_failure()):
-        return f"XLA fails on this machine ({printable(failure, 200)})"
     return ""
 
 
