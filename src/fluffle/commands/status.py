@@ -202,7 +202,8 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
         state += [("waits", live["waits"])] if live["waits"] else []
         where = f"{live['version']} of {live['of_versions']}"
         state.append(("version", f"{where}, reported {_ago(live['at'])} by host {live['host']}"))
-        state.append(("trains on", ", ".join(live["trained_on"]) or None))
+        if live["trained_on"]:
+            state.append(("trains on", ", ".join(live["trained_on"])))
     unseen = list(broker["unseen"])
     for code, why in _WHY_UNSEEN.items():
         if names := [one.partition(" (")[0] for one in unseen if f"({code}" in one]:

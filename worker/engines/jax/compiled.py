@@ -8,7 +8,6 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 
 from fluffle.schemas import UserError
@@ -89,7 +88,9 @@ def _on_device(task: Task, part: str) -> Any:
     examples = examples_of(task, part)
     weights = weights_of(task, examples) if part == "dataset" else None
     try:
-        x, y = jax.block_until_ready([mapped(jnp.asarray, one) for one in examples])
+        x, y = (
+            mapped(lambda array: jnp.asarray(array).block_until_ready(), one) for one in examples
+        )
     except RuntimeError as error:
         if "RESOURCE_EXHAUSTED" not in str(error):
             raise
