@@ -84,17 +84,19 @@ def test_a_run_continues(name: str, runs: Path, tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("name", "package", "words"),
+    ("name", "words"),
     [
-        ("jax-virtual-stopped", "jax", ["run", "jax.toml", "--clock", "virtual"]),
-        ("flower-real-stopped", "flwr", ["flower", "pull"]),
+        ("jax-virtual-stopped", ["run", "jax.toml", "--clock", "virtual"]),
+        pytest.param(
+            "flower-real-stopped",
+            ["flower", "pull"],
+            marks=pytest.mark.skipif(not find_spec("flwr"), reason="Flower is not installed"),
+        ),
     ],
 )
 def test_a_run_of_jax_or_flower_continues(
-    name: str, package: str, words: list[str], runs: Path, tmp_path: Path
+    name: str, words: list[str], runs: Path, tmp_path: Path
 ) -> None:
-    if find_spec(package) is None:
-        pytest.skip(f"{package} is not installed")
     run = shutil.copytree(runs / name, tmp_path / name)
     command = [sys.executable, "-m", "fluffle", *words, "--out", str(run), "--json"]
     clean = {key: value for key, value in os.environ.items() if key != "KERAS_BACKEND"}
