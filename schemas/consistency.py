@@ -35,6 +35,10 @@ def check_consistent(experiment: Experiment, *, stored: bool) -> None:
     experiment.aggregation.check(experiment)
     if experiment.aggregation.plateau_patience and not experiment.evaluation.every_updates:
         raise NoEffect("aggregation.plateau_patience", "with evaluation.every_updates = 0")
+    averages = getattr(experiment.aggregation, "averages", None)
+    if averages == "weights" and experiment.needs_deltas and not stored:
+        why = "with [[update]], [privacy] or [secure_aggregation], which need deltas"
+        raise NoEffect("aggregation.averages", why)
     if experiment.participation.stop_stale and experiment.stops_beyond is None:
         raise NoEffect("participation.stop_stale", "without aggregation.max_staleness")
     check_decisions(experiment)

@@ -147,6 +147,11 @@ class Experiment(Table):
         return self.concurrency + len(self.residents)
 
     @property
+    def needs_deltas(self) -> bool:
+        """Whether updates are changed on their way, which works only with deltas."""
+        return bool(self.update or self.privacy or self.secure_aggregation)
+
+    @property
     def keeps_weights(self) -> bool:
         """Whether clients have personal weights, which they do not send."""
         return self.weights is not None and self.weights.keep is not None

@@ -77,8 +77,10 @@ def _measured(ledger: LedgerReader, version: int) -> dict[str, float]:
 
 
 def _cause(ledger: LedgerReader) -> str:
-    """Returns the likely cause, from the staleness that the run really had."""
+    """Returns the likely cause. Under the real clock, the staleness shows how many trained."""
     experiment = ledger.experiment
+    if ledger.meta.get("clock") == "virtual":
+        return instability(experiment, experiment.in_flight) or _OTHER_CAUSES
     ((staleness,),) = ledger.query(
         "SELECT COALESCE(AVG(staleness), 0) FROM updates WHERE turn > 0 AND version IS NOT NULL"
     )

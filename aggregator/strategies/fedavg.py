@@ -28,7 +28,6 @@ from fluffle.aggregator.strategies.operations import Plain, add_all_to_buffer, m
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.staleness import Staleness, constant
 from fluffle.schemas import ClientUpdate, Experiment
-from fluffle.schemas.table import NoEffect
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +62,6 @@ class FedAvgParameters(WeightedParameters):
     #: clients' deltas, whose mean is added to the model. Default: deltas.
     averages: Literal["weights", "deltas"] | None = None
 
-    def check(self, experiment: Experiment) -> None:
-        """Raises: NoEffect if ``averages`` cannot be followed; ValueError as the base class."""
-        super().check(experiment)
-        if self.averages == "weights" and _needs_deltas(experiment):
-            why = "with [[update]], [privacy] or [secure_aggregation], which need deltas"
-            raise NoEffect("aggregation.averages", why)
-
     def step_length(self, staleness: int) -> float | None:
         """Returns s(tau) if deltas are averaged."""
         return None if self.averages == "weights" else self.s(staleness)
@@ -77,10 +69,6 @@ class FedAvgParameters(WeightedParameters):
     def make(self, experiment: Experiment) -> Strategy:
         """Make a strategy that averages weights for cohorts, and by default deltas otherwise."""
         of_weights = experiment.participation.mode == "cohort" or self.averages == "weights"
-        if of_weights and not _needs_deltas(experiment):
+        if of_weights and not experiment.needs_deltas:
             return FedAvg(self.weighting, self.s)
         return FedOpt(Sgd(1.0), self.weighting, self.s)
-
-
-def _needs_deltas(experiment: Experiment) -> bool:
-    return bool(experiment.update or experiment.privacy or experiment.secure_aggregation)

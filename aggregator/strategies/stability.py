@@ -12,9 +12,10 @@ from fluffle.schemas import Experiment
 
 _log = logging.getLogger(__name__)
 
-#: If the steps from one version add up to this many mean deltas, training can diverge; see
-#: benchmarks/defaults.
-MAX_STEPS = 2.5
+#: If the steps from one version add up to 2 mean deltas, the model ends as far beyond the optimum
+#: as it began before it; see benchmarks/defaults. Simulated devices answer at different times, and
+#: fewer of them start from the same version.
+MAX_STEPS, MAX_STEPS_WITH_DEVICES = 2.0, 2.5
 #: Staler updates are not added up, so that a million clients need no million terms.
 _MAX_STALENESS = 1000
 
@@ -27,7 +28,7 @@ def instability(experiment: Experiment, at_once: int) -> str | None:
     if experiment.participation.mode == "cohort" or not table.has_quorum:
         return None
     steps = _steps(experiment, at_once, experiment.quorum)
-    if steps < MAX_STEPS or at_once <= experiment.quorum:
+    if steps < _limit(experiment) or at_once <= experiment.quorum:
         return None
     quorum = _safe_quorum(experiment, at_once)
     if quorum is None:
@@ -47,6 +48,10 @@ def warn_if_unstable(experiment: Experiment, at_once: int) -> None:
         _log.warning("%s", warning)
 
 
+def _limit(experiment: Experiment) -> float:
+    return MAX_STEPS if experiment.devices is None else MAX_STEPS_WITH_DEVICES
+
+
 def _steps(experiment: Experiment, at_once: int, quorum: int) -> float:
     """Returns the sum of the steps that updates from one version cause, in mean deltas."""
     oldest = min((at_once - 1) // quorum, _MAX_STALENESS)
@@ -60,7 +65,7 @@ def _safe_quorum(experiment: Experiment, at_once: int) -> int | None:
     safe = None
     for buffers in range(1, _MAX_STALENESS):
         quorum = -(-at_once // buffers)
-        if _steps(experiment, at_once, quorum) >= MAX_STEPS:
+        if _steps(experiment, at_once, quorum) >= _limit(experiment):
             break
         safe = quorum
     return safe

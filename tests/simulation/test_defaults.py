@@ -106,12 +106,12 @@ def test_keys_of_fedbuff_keep_their_meaning(tables, strategy, quorum):
 @pytest.mark.parametrize(
     ("clients", "keys", "remedy"),
     [
-        (10, {"strategy": "fedbuff"}, "aggregation.quorum = 4 or more"),
-        (10, {"strategy": "fedavg"}, "aggregation.quorum = 5 or more"),
-        (20, {"staleness_a": 1.0}, "aggregation.quorum = 4 or more"),
+        (10, {"strategy": "fedbuff"}, "aggregation.quorum = 5 or more"),
+        (10, {"strategy": "fedavg"}, "aggregation.quorum = 10 or more"),
+        (20, {"staleness_a": 1.0}, "aggregation.quorum = 7 or more"),
         (10, {"server_learning_rate": 3.0}, "aggregation.server_learning_rate = 1 or less"),
-        (10, {"staleness_a": 1.0}, None),
-        (10, {"strategy": "fedbuff", "quorum": 4}, None),
+        (30, {"strategy": "fedbuff", "quorum": 10}, "aggregation.quorum = 15 or more"),
+        (10, {"strategy": "fedbuff", "quorum": 5}, None),
         (100, {"strategy": "fedbuff", "max_staleness": 1}, None),
         (100, {"strategy": "fedavg", "averages": "weights"}, None),
         (1_000_000, {"quorum": 3}, None),
@@ -142,7 +142,7 @@ def test_a_run_that_diverges_says_so_everywhere(tmp_path, caplog, capsys):
     folder = tmp_path / "run"
     with pytest.warns(UserWarning, match="is much worse than version"):
         run = simulate(folder, clients=20, strategy="fedbuff", versions=40, every_updates=3)
-    assert "can diverge. Set aggregation.quorum = 7 or more" in caplog.messages[0]
+    assert "can diverge. Set aggregation.quorum = 10 or more" in caplog.messages[0]
     decline = run.summary["decline"]
     assert decline["best"] > decline["last"] + 0.05
 
