@@ -52,7 +52,7 @@ def experiment(**tables: Any) -> Experiment:
         "evaluation": {"every_updates": 0},
         "secure_aggregation": {"max_weight": 8, "max_value": 2.0},
         "admission": {"norm_factor": 0, "max_examples": 64},
-        "aggregation": {"quorum": 3},
+        "aggregation": {"strategy": "fedbuff", "quorum": 3},
     }
     return Experiment.model_validate(given | tables)
 

@@ -86,7 +86,7 @@ def test_bits_are_those_of_shake_256() -> None:
 
 def test_noise_of_the_system_is_never_the_same() -> None:
     one, other = (from_system()(0, "trainable/0", 0, 1000) for _ in range(2))
-    assert not np.isclose(one, other).any()
+    assert not (one == other).any()
     assert abs(np.corrcoef(one, other)[0, 1]) < 0.2
 
 

@@ -384,7 +384,7 @@ def test_the_experiment_says_which_strategy_with_which_parameters() -> None:
     assert made(strategy="trimmed-mean", trim=0.1, quorum=10) == TrimmedMean(
         Sgd(1.0), 0.1, constant
     )
-    assert made(strategy="krum", quorum=8) == Krum(Sgd(1.0), 2, 1, constant)
+    assert made(strategy="krum", quorum=8) == Krum(Sgd(1.0), 2, 1, constant, adapts=True)
     assert made(strategy="multi-krum", quorum=8, byzantine_updates=1) == Krum(Sgd(1.0), 1, None)
     assert made(strategy="norm-bounding", norm_bound=3) == NormBounding(Sgd(1.0), 3, constant)
     buffered = made(strategy="fedbuff", server_optimizer="yogi", staleness="constant")

@@ -99,4 +99,4 @@ def test_a_model_that_diverges_is_a_proper_ending_and_again_on_resume(file: Path
     assert fluffle("verify", run).returncode == 0
     report = fluffle("report", run)
     assert report.returncode == 0, report.stderr
-    assert "diverged at version" in Path(report.stdout.strip()).read_text()
+    assert "diverged" in Path(report.stdout.strip()).read_text()

@@ -227,10 +227,10 @@ def test_a_simulation_that_starts_over_does_not_forget_what_it_began_with(folder
     with pytest.raises(
         UserError, match=r"was started with --initial FILE\. Pass the same file again"
     ):
-        start_over(RunContext(experiment(), out))
+        start_over(RunContext(experiment(), out, clock="virtual"))
     assert (out / "ledger.sqlite").exists()
     # And with them it starts over
-    start_over(RunContext(experiment(), out, initial=weights))
+    start_over(RunContext(experiment(), out, initial=weights, clock="virtual"))
     assert not (out / "ledger.sqlite").exists()
 
 
