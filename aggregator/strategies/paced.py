@@ -10,7 +10,8 @@ tau times too far. So these tau steps together are only ``gain`` times as long a
 
 T, W and K are running means of the staleness, of a buffer's sum of weights, and of its number of
 updates. A client with r < 1 answers more often than others, and w_i takes back this advantage. A
-step is never longer than the buffer's mean delta, which is FedAvg's step.
+step is never longer than the buffer's mean delta, which is FedAvg's step. While no update is
+stale, it is exactly this step.
 
 Until the staleness is measured, T is the staleness with all clients training at the same time.
 
@@ -88,7 +89,7 @@ class Pace:
 class Paced(Plain, Summing):
     """Moves the model by a part of the mean delta. The staler updates are, the smaller the part."""
 
-    #: The largest number of clients that can train at the same time.
+    #: The largest number of clients that can train at the same time; 1 if no update can be stale.
     clients: int
     quorum: int
     #: Whether n_i is the update's number of examples. Otherwise, n_i is 1.
@@ -127,7 +128,9 @@ class Paced(Plain, Summing):
             marks = {_LAST_MARK: _watched(state), _EARLIER_MARK: state[_LAST_MARK]}
             pace = replace(pace, gain=_next_gain(state, pace.gain), lap_versions=0.0)
 
-        divisor = max(weight, pace.weight * (delay + 0.5 + 1 / pace.updates) / pace.gain)
+        divisor = weight
+        if delay > 0:
+            divisor = max(weight, pace.weight * (delay + 0.5 + 1 / pace.updates) / pace.gain)
         following = mean_step(state, Sgd(1.0), divisor or 1.0)
         pace = replace(pace, version=pace.version + 1, lap_versions=pace.lap_versions + 1)
         return {**following, **marks, _PACE: np.array(astuple(pace))}
@@ -218,5 +221,6 @@ class PacedParameters(Parameters):
         """Make the strategy. Cohorts have no staleness, so their steps are whole mean deltas."""
         if experiment.participation.mode == "cohort":
             return FedBuff(Sgd(1.0), constant)
+        clients = 1 if experiment.max_staleness == 0 else experiment.in_flight
         # The noise of [privacy] hides an update only if the update's weight is at most 1.
-        return Paced(experiment.in_flight, experiment.quorum, experiment.privacy is None)
+        return Paced(clients, experiment.quorum, by_examples=experiment.privacy is None)

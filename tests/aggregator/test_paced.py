@@ -40,6 +40,14 @@ def test_fresh_updates_make_the_step_of_fedavg():
     assert position(following) - position(state) == pytest.approx(2)
 
 
+def test_without_staleness_even_a_model_that_swings_takes_whole_steps():
+    strategy = Paced(clients=1, quorum=1)
+    state = strategy.init({KEY: np.zeros(1)})
+    for delta in (1, -1, 1, -1, 1, -1, 3):
+        state = step(strategy, state, (update(delta), 0))
+    assert position(state) == 3
+
+
 def test_the_steps_during_one_training_add_up_to_the_gain():
     strategy = Paced(clients=41, quorum=4)
     state = steady(strategy, staleness=10)

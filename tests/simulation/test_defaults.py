@@ -125,7 +125,7 @@ def test_unstable_settings_are_named_with_a_value(clients, keys, remedy):
 
 def test_few_slots_need_no_warning(tmp_path, caplog):
     fl.run(task=Heights, strategy="fedbuff", slots=2, versions=5, out=tmp_path, progress=False)
-    assert "diverge" not in caplog.text
+    assert not [message for message in caplog.messages if message.startswith("With ")]
 
 
 def test_no_shipped_experiment_is_unstable():
