@@ -128,12 +128,14 @@ def test_few_slots_need_no_warning(tmp_path, caplog):
     assert not [message for message in caplog.messages if message.startswith("With ")]
 
 
-def test_no_shipped_experiment_is_unstable():
+def test_only_one_shipped_experiment_can_get_the_warning():
     files = [*ROOT.glob("experiments/*.toml"), *ROOT.glob("src/fluffle/start/*/experiment.toml")]
     assert len(files) > 10
     for file in [*files, ROOT / "deploy/kubernetes/base/experiment.toml"]:
         experiment = resolve(file).experiment
-        assert instability(experiment, experiment.in_flight) is None, file
+        # Its clients differ so much in size that FedBuff learns more than the default.
+        is_shakespeare = file.name == "shakespeare.toml"
+        assert (instability(experiment, experiment.in_flight) is not None) == is_shakespeare, file
 
 
 def test_a_run_that_diverges_says_so_everywhere(tmp_path, caplog, capsys):
@@ -183,7 +185,6 @@ def test_a_run_of_fedbuff_continues_with_fedbuff(tmp_path, caplog):
         ("mnist", {"strategy": "fedbuff"}, {}),
         ("mnist", {"strategy": "fedavg", "staleness": "polynomial"}, {"strategy": "fedavg"}),
         ("seed", {"averages": None}, {}),
-        ("shakespeare", {"strategy": "fedbuff"}, {}),
     ],
 )
 def test_runs_of_built_in_experiments_of_earlier_releases_continue(name, earlier, settings):
