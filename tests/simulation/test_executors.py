@@ -8,10 +8,10 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from fluffle.simulation.executors.choice import make_executor
-from fluffle.simulation.executors.errors import Broken
-from fluffle.simulation.executors.parcels import Commons, pack
-from fluffle.simulation.executors.shared_memory import SharedMemory
+from fluffle.executors.choice import make_executor
+from fluffle.executors.errors import Broken
+from fluffle.executors.parcels import Commons, pack
+from fluffle.executors.shared_memory import SharedMemory
 
 
 class Base:

@@ -14,7 +14,7 @@ from fluffle.schemas import Experiment, Plan, UserError
 if TYPE_CHECKING:
     from fluffle.aggregator.run_context import RunContext
     from fluffle.broker import Broker
-    from fluffle.simulation.executors.interface import Elsewhere
+    from fluffle.executors.interface import Elsewhere
 
 _log = logging.getLogger(__name__)
 

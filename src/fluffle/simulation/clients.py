@@ -23,6 +23,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from fluffle.base.errors import contained
+from fluffle.executors.errors import Broken
 from fluffle.schemas import (
     Assignment,
     ClientFailed,
@@ -35,7 +36,6 @@ from fluffle.schemas import (
 from fluffle.schemas.codec import encoded_size
 from fluffle.simulation.bundles import Bundle
 from fluffle.simulation.events import EventLog, Events
-from fluffle.simulation.executors.errors import Broken
 from fluffle.simulation.jobs import WORKER, InitialJob, TurnStart
 from fluffle.simulation.trainings import PendingTraining, Trainings
 from fluffle.worker.devices import DeviceOutcome

@@ -17,8 +17,8 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from fluffle.simulation.executors.errors import AtBreakpoint
-from fluffle.simulation.executors.interface import Elsewhere
+from fluffle.executors.errors import AtBreakpoint
+from fluffle.executors.interface import Elsewhere
 from fluffle.simulation.slots import Done, MakeTrainer, Trainers, do, open_slot
 
 _log = logging.getLogger(__name__)

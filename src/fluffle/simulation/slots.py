@@ -14,8 +14,8 @@ from functools import cache
 from typing import Generic, TypeVar
 
 from fluffle.base.logs import Lines
+from fluffle.executors.errors import AtBreakpoint
 from fluffle.schemas import Plan
-from fluffle.simulation.executors.errors import AtBreakpoint
 from fluffle.worker.engines.hardware import device_in_use
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.training.interface import LocalTrainer

@@ -17,13 +17,13 @@ from fluffle.aggregator.ledger.provenance import named_classes
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.errors import describe
 from fluffle.base.logs import silenced
+from fluffle.executors.choice import make_executor
+from fluffle.executors.errors import Broken
+from fluffle.executors.interface import Elsewhere, SetUp
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of, hashes_of
 from fluffle.schemas import Experiment, GlobalModel, Plan, UserError
 from fluffle.schemas.provenance import DataDescription
-from fluffle.simulation.executors.choice import make_executor
-from fluffle.simulation.executors.errors import Broken
-from fluffle.simulation.executors.interface import Elsewhere, SetUp
 from fluffle.simulation.slots import breakpoints_noted, open_slot
 from fluffle.worker.engines.arrays import begin_run
 from fluffle.worker.engines.hardware import REQUIRE_GPU, take_card

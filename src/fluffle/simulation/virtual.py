@@ -26,6 +26,7 @@ from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
+from fluffle.executors.interface import Elsewhere
 from fluffle.helper.service import own_helper
 from fluffle.schemas import Experiment, GlobalModel, Plan, UserError
 from fluffle.schemas.devices import DevicesTable
@@ -34,7 +35,6 @@ from fluffle.simulation.checkpoints import About, Checkpoint, save
 from fluffle.simulation.clients import Clients, bundles_of, bytes_in_flight
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
-from fluffle.simulation.executors.interface import Elsewhere
 from fluffle.simulation.own_state import changed_attribute
 from fluffle.simulation.pool import Pool
 from fluffle.simulation.port import DirectPort

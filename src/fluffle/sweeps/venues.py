@@ -21,9 +21,9 @@ from fluffle.aggregator.ledger.provenance import named_classes
 from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
+from fluffle.executors.choice import make_executor
+from fluffle.executors.interface import SetUp
 from fluffle.schemas import UserError
-from fluffle.simulation.executors.choice import make_executor
-from fluffle.simulation.executors.interface import SetUp
 from fluffle.simulation.schedule import EVERY
 from fluffle.simulation.spread import CodeCheck, ProcessSetUp
 from fluffle.sweeps.archives import packed, unpack

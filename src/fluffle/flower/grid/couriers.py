@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
+from fluffle.executors.choice import make_executor
 from fluffle.flower import generators
 from fluffle.flower.grid.virtual_time import VirtualTime, take_client_sleep
 from fluffle.flower.nodes import Nodes
 from fluffle.schemas import Tensors, UserError
-from fluffle.simulation.executors.choice import make_executor
 from fluffle.simulation.jobs import WORKER
 from fluffle.worker.engines.hardware import take_card
 from fluffle.worker.services.client_state import state_folder

@@ -12,8 +12,8 @@ from multiprocessing.connection import Connection
 from typing import NamedTuple
 
 from fluffle.base.signals import end_with
-from fluffle.simulation.executors.parcels import answer, receive
-from fluffle.simulation.executors.shared_memory import Place, SharedMemory
+from fluffle.executors.parcels import answer, receive
+from fluffle.executors.shared_memory import Place, SharedMemory
 
 
 class Ticket(NamedTuple):

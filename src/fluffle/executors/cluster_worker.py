@@ -9,8 +9,8 @@ from functools import partial
 from importlib.metadata import version
 
 from fluffle.base.errors import describe
-from fluffle.simulation.executors.errors import Broken
-from fluffle.simulation.executors.parcels import answer, receive, unpack
+from fluffle.executors.errors import Broken
+from fluffle.executors.parcels import answer, receive, unpack
 
 #: What all machines must have in common, because pickles depend on it.
 RELEASE = f"Fluffle {version('fluffle')} on Python {sys.version_info[0]}.{sys.version_info[1]}"

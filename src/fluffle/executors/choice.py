@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from fluffle.simulation.executors.cluster import Cluster
-from fluffle.simulation.executors.interface import Elsewhere, SetUp
-from fluffle.simulation.executors.parcels import Reducer, as_usual, pack
-from fluffle.simulation.executors.processes import Processes
+from fluffle.executors.cluster import Cluster
+from fluffle.executors.interface import Elsewhere, SetUp
+from fluffle.executors.parcels import Reducer, as_usual, pack
+from fluffle.executors.processes import Processes
 
 
 def make_executor(

@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar
 
 import cloudpickle
 
-from fluffle.simulation.executors import errors
+from fluffle.executors import errors
 
 T = TypeVar("T")
 #: The parts of a parcel, in order.

@@ -18,10 +18,10 @@ from functools import partial
 from typing import Any
 
 from fluffle.base.errors import UserError, describe, needs
-from fluffle.simulation.executors.cluster_worker import RELEASE, work
-from fluffle.simulation.executors.errors import Broken
-from fluffle.simulation.executors.interface import Elsewhere, settle
-from fluffle.simulation.executors.parcels import Commons, Parcel, unpack
+from fluffle.executors.cluster_worker import RELEASE, work
+from fluffle.executors.errors import Broken
+from fluffle.executors.interface import Elsewhere, settle
+from fluffle.executors.parcels import Commons, Parcel, unpack
 
 _log = logging.getLogger(__name__)
 

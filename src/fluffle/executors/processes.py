@@ -24,15 +24,15 @@ from typing import Any
 
 from fluffle.base.errors import describe
 from fluffle.base.signals import tell_to_stop
-from fluffle.simulation.executors.child import Ticket
-from fluffle.simulation.executors.errors import Broken
-from fluffle.simulation.executors.interface import Elsewhere, settle
-from fluffle.simulation.executors.parcels import Commons, Parcel
-from fluffle.simulation.executors.shared_memory import Place, SharedMemory
+from fluffle.executors.child import Ticket
+from fluffle.executors.errors import Broken
+from fluffle.executors.interface import Elsewhere, settle
+from fluffle.executors.parcels import Commons, Parcel
+from fluffle.executors.shared_memory import Place, SharedMemory
 
 _log = logging.getLogger(__name__)
 
-_PROGRAM = "from fluffle.simulation.executors.child import main; main()"
+_PROGRAM = "from fluffle.executors.child import main; main()"
 #: Each process has one core, unless the user sets one of these variables.
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 #: A process gets calls in reserve for at most this time, in seconds. A longer reserve would wait

@@ -13,7 +13,7 @@ import tempfile
 from collections import defaultdict, deque
 from typing import Any, NamedTuple
 
-from fluffle.simulation.executors.parcels import Parcel, unpack
+from fluffle.executors.parcels import Parcel, unpack
 
 
 class Place(NamedTuple):
