@@ -25,10 +25,10 @@ from fluffle.executors.choice import make_executor
 from fluffle.executors.interface import SetUp
 from fluffle.schemas import UserError
 from fluffle.simulation.schedule import EVERY
-from fluffle.simulation.spread import CodeCheck, ProcessSetUp
 from fluffle.sweeps.archives import packed, unpack
 from fluffle.sweeps.plan import SweepPlan
 from fluffle.sweeps.runs import Ending, Runs
+from fluffle.worker.services.process_set_up import CodeCheck, ProcessSetUp
 
 #: The status of a run that a cluster's worker has sent back before its end.
 PAUSED = "paused"

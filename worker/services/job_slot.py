@@ -1,0 +1,95 @@
+"""A slot is a thread or a process that does one job at a time, with a trainer of its own."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cache
+from typing import Generic, TypeVar
+
+from fluffle.base.logs import Lines
+from fluffle.executors.errors import AtBreakpoint
+from fluffle.schemas import Plan
+from fluffle.worker.engines.hardware import device_in_use
+from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.training.interface import LocalTrainer
+
+T = TypeVar("T")
+MakeTrainer = Callable[[Plan], LocalTrainer]
+Trainers = PerPlan[LocalTrainer]
+
+_this_thread = threading.local()
+
+
+@dataclass(slots=True)
+class Done(Generic[T]):
+    """What a slot reports about a job."""
+
+    result: T | None = None
+    error: BaseException | None = None
+    seconds: float = 0.0
+    #: Where the slot trains, as ``device_in_use`` says.
+    device: str | None = None
+    #: What another process would have logged. The run's process logs each text once.
+    warnings: Sequence[str] = ()
+
+
+def open_slot(make_trainer: MakeTrainer, is_elsewhere: bool = False) -> None:
+    """Make this thread a slot. is_elsewhere: whether it is outside the run's process."""
+    _this_thread.trainers = PerPlan(make_trainer)
+    _this_thread.is_elsewhere = is_elsewhere
+    _this_thread.warnings = _kept_warnings() if is_elsewhere else []
+
+
+@cache
+def _kept_warnings() -> list[str]:
+    """Returns a list that gets this process's warnings from now on, instead of the screen."""
+    kept: list[str] = []
+    handler = Lines("text")
+    handler.setFormatter(None)
+    handler.setLevel(logging.WARNING)
+    handler.write = kept.append
+    logger = logging.getLogger("fluffle")
+    logger.addHandler(handler)
+    logger.propagate = False
+    return kept
+
+
+def do(job: Callable[[Trainers], T]) -> Done[T]:
+    """Do a job in this thread's slot. The error is ``AtBreakpoint`` if the job must be repeated
+    where a debugger can talk to the user.
+    """
+    done: Done[T] = Done()
+    started = time.perf_counter()
+    with ExitStack() as stack:
+        reached = stack.enter_context(breakpoints_noted()) if _this_thread.is_elsewhere else []
+        try:
+            done.result = job(_this_thread.trainers)
+        except BaseException as error:
+            done.error = error
+    if reached:
+        return Done(error=AtBreakpoint())
+    done.seconds = time.perf_counter() - started
+    done.device = device_in_use()
+    done.warnings = tuple(_this_thread.warnings)
+    _this_thread.warnings.clear()
+    return done
+
+
+@contextmanager
+def breakpoints_noted() -> Iterator[list[bool]]:
+    """Inside this context, ``breakpoint()`` only adds an item to the list that is yielded."""
+    reached: list[bool] = []
+    before = sys.breakpointhook
+    if os.environ.get("PYTHONBREAKPOINT") != "0":
+        sys.breakpointhook = lambda *args, **kwargs: reached.append(True)
+    try:
+        yield reached
+    finally:
+        sys.breakpointhook = before
