@@ -67,7 +67,8 @@ def test_a_task_of_another_framework_runs_without_a_change(
     assert start("init", tmp_path / "first", "--kind", kind).wait() == 0
     # When they run what they got
     out = tmp_path / "out"
-    done = start("run", tmp_path / "first" / "experiment.toml", "--out", out, "--json")
+    experiment = tmp_path / "first" / "experiment.toml"
+    done = start("run", experiment, "--slots", 1, "--out", out, "--json")
     # Then it has learned
     assert done.wait() == 0, done.output
     assert done.summary()["failures"] == 0

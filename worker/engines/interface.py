@@ -44,7 +44,7 @@ class Engine(ABC):
     trains_array_tasks: ClassVar[bool] = False
     #: Whether the engine is a backend of Keras. A process can use only one such engine.
     uses_keras: ClassVar[bool] = True
-    #: Whether a process can train only one client at a time. The slots of a simulation are then
+    #: Whether a process can train only one client at a time. Several slots then train in
     #: processes instead of threads.
     needs_own_process: ClassVar[bool] = False
 

@@ -52,6 +52,7 @@ from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated import SimulatedDevices
+from fluffle.worker.services.slot_processes import ProcessTrainer
 from fluffle.worker.services.turnstile import Turnstile
 from fluffle.worker.training.interface import LocalTrainer
 from fluffle.worker.training.interrupt import TrainingStopped
@@ -266,8 +267,7 @@ class Slot:
             state = load_state(self._worker.states, step)
             if self._came_back and any(isinstance(s, Noise) for s in step.model.plan.update or ()):
                 self._warn_noise_again(step.assignment)
-            stops = step.model.plan.stops_beyond is not None
-            stop = partial(self._is_too_old, step.model) if stops else None
+            stop = self._stop_of(trainer, step.model)
             with self._span.start("train", base_version=step.model.version):
                 trained = trainer.train(step.base, step.job(state), stop)
             self._live_on(step.takes_s(trained.examples) - trained.seconds, step.model)
@@ -283,15 +283,22 @@ class Slot:
                     self._warn_lost_state(step.assignment)
                 save_state(self._worker.states, step, kept)
         except TrainingStopped:
-            _log.info(
-                f"stopped the training of client {step.assignment.client}: its update from version "
-                f"{step.model.version} would now be too old to count"
-            )
+            if self._is_too_old(step.model):  # otherwise the run has ended
+                _log.info(
+                    f"stopped the training of client {step.assignment.client}: its update from "
+                    f"version {step.model.version} would now be too old to count"
+                )
             return steps.TooOld()
         except BaseException as error:  # after an error in a task, the worker skips only one turn
             return contained(error)
         self._failures = 0
         return update
+
+    def _stop_of(self, trainer: LocalTrainer, base: GlobalModel) -> Callable[[], bool] | None:
+        """Returns the function that says when a training from this base should stop, if any."""
+        if isinstance(trainer, ProcessTrainer):  # many trainings may still wait for a process
+            return lambda: self._is_too_old(base) or self._is_over(base.run)
+        return None if base.plan.stops_beyond is None else partial(self._is_too_old, base)
 
     def _live_on(self, seconds: float, base: GlobalModel) -> None:
         """Wait until the training time of the simulated device has passed.

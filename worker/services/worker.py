@@ -4,15 +4,17 @@ worker for several runs.
 One slot is one thread with one compiled trainer for all clients. The slot acks a turn only after
 the broker has confirmed the answer. So if a worker dies, its turns return to the broker. Models are
 kept as bytes and decoded when a turn starts. A worker that stops waits a short time for its last
-confirms (``fluffle.worker.services.shutdown``).
+confirms (``fluffle.worker.services.shutdown``). If threads cannot train at the same time, the slots
+give their trainings to processes (``fluffle.worker.services.slot_processes``).
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -25,6 +27,7 @@ from fluffle.worker.services.incoming import models
 from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated import describes_devices
 from fluffle.worker.services.slot import Slot, SlotContext
+from fluffle.worker.services.slot_processes import SlotProcesses
 
 _log = logging.getLogger(__name__)
 
@@ -76,11 +79,13 @@ class WorkerService(Service):
         shared: SlotContext,
         slots: int,
         *,
+        processes: int | None = None,
         stay: bool = False,
         beside_aggregator: bool = False,
         on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
     ) -> None:
         """shared: the objects that all slots share.
+        processes: the most processes in which the slots train. Default: one for each core.
         stay: wait for the next run when a run ends.
         beside_aggregator: whether both write into one log. Then only the aggregator says that this
             worker has joined or left.
@@ -88,18 +93,20 @@ class WorkerService(Service):
         """
         self.worker_id = shared.worker_id
         self._slots = slots
+        self._processes = SlotProcesses(min(slots, processes or os.cpu_count() or 1))
         self._stay = stay
         self._log_presence = _log.debug if beside_aggregator else _log.info
         self._on_model = on_model
         self._shutdown = shared.shutdown
         self._shared = replace(shared, take_received=self._take_received)
         self._received = 0
-        self._told_device: str | None = None
+        self._told_devices: set[str | None] = set()
         self._lock = threading.Lock()
 
     def run(self) -> None:
         """Work until the run ends or ``stop`` is called. Raises: UserError, Closed."""
-        with _in_threads({f"slot-{i}": self._slot for i in range(self._slots)}, self.stop):
+        slots = {f"slot-{i}": self._slot for i in range(self._slots)}
+        with closing(self._processes), _in_threads(slots, self.stop):
             try:
                 super().run()
             finally:
@@ -127,8 +134,10 @@ class WorkerService(Service):
                 self._log_presence(f"run {model.run.run_id} is over{outlook}")
                 if not self._stay:
                     return
+                self._processes.close()
 
     def _join(self, model: GlobalModel, before: RunStamp | None) -> None:
+        self._told_devices.clear()
         self._emit(model.run, kind="joined", slots=self._slots)
         run_id = model.run.run_id
         self._log_presence(f"{self.worker_id} joined run {run_id} with {self._slots} slots")
@@ -142,14 +151,15 @@ class WorkerService(Service):
 
     def _tell(self, run: RunStamp) -> None:
         """Report to the aggregator which trainings take long, or that this worker is alive."""
-        if device_in_use() != self._told_device:
-            self._emit(run, kind="joined", slots=self._slots)
+        for device in {device_in_use(), *self._processes.devices} - self._told_devices:
+            self._emit(run, device, kind="joined", slots=self._slots)
         for client in self._shared.at_work.news():
             kind = "joined" if client is None else "training"
             self._emit(run, kind=kind, client=client, slots=self._slots)
 
-    def _emit(self, run: RunStamp, **about: Any) -> None:
-        device = self._told_device = device_in_use()
+    def _emit(self, run: RunStamp, device: str | None = None, **about: Any) -> None:
+        device = device or device_in_use()
+        self._told_devices.add(device)
         event = Event(run=run, worker=self.worker_id, **about)
         self._shared.port.emit(Envelope.of(event, {TRAINED_ON: device} if device else None))
 
@@ -157,7 +167,7 @@ class WorkerService(Service):
 
     def _slot(self) -> None:
         try:
-            Slot(self._shared).run()
+            Slot(self._shared, self._processes.trainer).run()
         except Closed:
             if not self._shutdown.told.is_set():
                 raise Closed("the connection was closed") from None

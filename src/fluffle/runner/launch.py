@@ -89,7 +89,7 @@ def checked(
     make_strategy(experiment, code)  # fail now if it cannot be loaded
     check_folder(folder)
     experiment, why_engine = resolved(experiment, folder, code)
-    is_chosen = bool(placement.slots or placement.workers)
+    is_chosen = bool(placement.slots)
     placement = placement.with_slots(experiment, run.clock)
     configure(placement.slots, experiment.training.engine)  # before code that may import the engine
     if in_sweep and engine_of(experiment.training).trains_together:
@@ -107,9 +107,8 @@ def checked(
         experiment = keeping_state(experiment, folder)
     with as_python_warnings():
         check(experiment, code)
-    if run.clock == "virtual" and not is_chosen:
-        plan = Plan.of(experiment, "delta", code=code)
-        placement = replace(placement, slots=affordable(placement.slots, plan))
+    if not is_chosen:
+        placement = affordable(placement, experiment, code, run.clock)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
     run = _described(replace(run, experiment=experiment, code=code, data=given_data()))
     if initial is not None:

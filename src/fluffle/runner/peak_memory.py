@@ -40,7 +40,8 @@ class MemoryWatch:
     def _watch(self) -> None:
         me = psutil.Process()
         while not self._stop.wait(_EVERY_S):
-            self._peak = max(self._peak, sum(_rss(p) for p in (me, *me.children())))
+            processes = (me, *me.children(recursive=True))  # a worker's slots may have processes
+            self._peak = max(self._peak, sum(map(_rss, processes)))
 
 
 def _rss(process: psutil.Process) -> int:

@@ -37,6 +37,9 @@ class Placement:
     cluster: Any = None
     #: Whether this process evaluates although there are worker processes, as a Flower app needs.
     evaluates_here: bool = False
+    #: The most processes in which the slots of this process train under the real clock. Only some
+    #: engines need processes. None: one for each core.
+    processes: int | None = None
 
     def check(self, experiment: Experiment, clock: str) -> None:
         """Raises: UserError if the experiment cannot run with this broker, workers and clock."""

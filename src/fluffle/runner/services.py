@@ -145,7 +145,7 @@ def _with_workers(
     if placement.workers:
         evaluator = Threads(broker, 0, evaluates, states)
         return service, Processes(replace(placement, url=amqp), False, run, beside=evaluator)
-    return service, Threads(broker, placement.slots, evaluates, states)
+    return service, Threads(broker, placement.slots, evaluates, states, placement.processes)
 
 
 def _simulated(

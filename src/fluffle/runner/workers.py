@@ -27,9 +27,18 @@ LEAVE_S = 20.0
 class Threads:
     """Runs one worker with ``slots`` slots and one evaluator as threads of this process."""
 
-    def __init__(self, broker: Broker, slots: int, evaluates: bool, states: ClientStates) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        slots: int,
+        evaluates: bool,
+        states: ClientStates,
+        processes: int | None = None,
+    ) -> None:
+        """processes: as for ``WorkerService``."""
         self._broker = broker
         self._slots = slots
+        self._processes = processes
         self._evaluates = evaluates
         self._states = states
         self._members: list[tuple[threading.Thread, WorkerService | EvaluatorService]] = []
@@ -70,7 +79,9 @@ class Threads:
             states=self._states,
             simulate_devices=True,
         )
-        self._add(WorkerService(shared, self._slots, beside_aggregator=True))
+        self._add(
+            WorkerService(shared, self._slots, processes=self._processes, beside_aggregator=True)
+        )
 
     def _add(self, service: WorkerService | EvaluatorService) -> None:
         thread = thread_of(type(service).__name__, service.run, self._errors.append)

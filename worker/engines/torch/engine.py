@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator, Mapping
-from itertools import count
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
 from fluffle.schemas import Experiment, Plan, Tensors
 from fluffle.worker.engines.interface import IMPORTING, Engine
@@ -21,9 +18,6 @@ if TYPE_CHECKING:
     from fluffle.worker.engines.torch.trainer import TorchTrainer
 
 
-_log = logging.getLogger(__name__)
-
-
 class TorchEngine(Engine):
     """Trains the model of a ``TorchTask``, one client at a time in each process."""
 
@@ -33,10 +27,6 @@ class TorchEngine(Engine):
     idle_trainers = 0  # nothing is compiled, so a new trainer costs little
     uses_keras = False
     needs_own_process = True  # all threads would share PyTorch's random generator
-
-    def __init__(self) -> None:
-        #: How many slots of a worker have a trainer for each task.
-        self._slots: WeakKeyDictionary[Task, Iterator[int]] = WeakKeyDictionary()
 
     def check_process(self) -> None:
         """Any process can use this engine, whichever backend its Keras has."""
@@ -69,17 +59,6 @@ class TorchEngine(Engine):
         from fluffle.worker.engines.torch import dry_run
 
         trying(trainer.task, lambda: dry_run.try_once(trainer))
-        return trainer
-
-    def make_slot_trainer(self, plan: Plan) -> TorchTrainer:
-        """Tells the user once if several slots will wait for each other."""
-        trainer = self.make_tried_trainer(plan)
-        if next(self._slots.setdefault(trainer.task, count(1))) == 2:
-            _log.warning(
-                "The slots of this process train one after the other, because they share "
-                "PyTorch's random generator. To use more cores, start more workers with one slot "
-                "each (--broker local --workers N --slots 1), or use --clock virtual."
-            )
         return trainer
 
     def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> nn.Module:

@@ -1,0 +1,193 @@
+"""Under the real clock, the slots of a worker train a ``TorchTask`` in processes."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import fluffle as fl
+from fluffle.base.errors import own_traceback
+from fluffle.config.sources import resolve
+from fluffle.runner.affordable import affordable
+from fluffle.runner.placement import Placement
+from fluffle.schemas import Plan
+from fluffle.schemas.tensors import tensors_sha256
+from fluffle.worker.engines.registry import make_trainer
+from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
+from fluffle.worker.training.interface import Job
+from fluffle.worker.training.interrupt import TrainingStopped
+from tests.simulation.drift import is_running, pids
+
+pytest.importorskip("torch")
+pytestmark = pytest.mark.slow
+
+from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402
+
+#: Files beside the task control its next batch. A training leaves its process's id in ``pids``.
+TASK = """
+import os, signal
+from pathlib import Path
+import fluffle as fl
+from tests.worker.engines.torch_tasks import cnn, pictures
+
+HERE = Path(__file__).parent
+
+class Mine(fl.TorchTask):
+    def model(self):
+        return cnn()
+
+    def dataset(self):
+        return pictures(200)
+
+    def test(self):
+        return pictures(40, seed=1)
+
+    def augment(self, x):
+        (HERE / "pids" / str(os.getpid())).touch()
+        if (HERE / "kill").exists():
+            (HERE / "kill").unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+        if (HERE / "break").exists():
+            breakpoint()
+        if (HERE / "raise").exists():
+            raise KeyError("no such picture")
+        return x
+"""
+JOB = Job("1", turn=3)
+
+
+class Bench:
+    """A trainer with one process, and what a thread gets for ``JOB``."""
+
+    def __init__(self, folder: Path) -> None:
+        (folder / "pids").mkdir()
+        (folder / "mine.py").write_text(TASK)
+        experiment = resolve({}, {"task": "mine.py:Mine", "clients": 2}).experiment
+        plan = Plan.of(experiment, "delta", code=folder)
+        self.folder = folder
+        self.processes = SlotProcesses(1)
+        self.trainer = ProcessTrainer(plan, self.processes)
+        self.base = self.trainer.initial()
+        self.in_thread = tensors_sha256(make_trainer(plan).train(self.base, JOB).tensors)
+
+    def forget_pids(self) -> None:
+        for file in (self.folder / "pids").iterdir():
+            file.unlink()
+
+    def train(self, asked: str = "nothing") -> str:
+        self.forget_pids()
+        (self.folder / asked).touch()
+        try:
+            return tensors_sha256(self.trainer.train(self.base, JOB).tensors)
+        finally:
+            (self.folder / asked).unlink(missing_ok=True)
+
+
+@pytest.fixture(scope="module")
+def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
+    bench = Bench(tmp_path_factory.mktemp("bench"))
+    with closing(bench.processes):
+        bench.train()
+        yield bench
+
+
+def test_a_process_gives_the_bytes_of_a_thread_and_names_its_device(bench: Bench) -> None:
+    assert bench.train() == bench.in_thread
+    assert os.getpid() not in pids(bench.folder)
+    assert bench.processes.devices == {"CPU"}
+
+
+def test_a_training_stops_and_the_next_one_does_not(bench: Bench) -> None:
+    endless = replace(JOB, epochs=10**9)
+    bench.forget_pids()
+    with pytest.raises(TrainingStopped):
+        bench.trainer.train(bench.base, endless, lambda: bool(pids(bench.folder)))
+    assert bench.train() == bench.in_thread
+
+
+def test_an_error_has_the_users_frames(bench: Bench) -> None:
+    with pytest.raises(fl.UserError, match=r"mine\.py, line \d+: .*no such picture") as raised:
+        bench.train("raise")
+    assert 'raise KeyError("no such picture")' in str(own_traceback(raised.value))
+
+
+def test_a_breakpoint_is_reached_in_the_worker(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reached = []
+    monkeypatch.setattr(sys, "breakpointhook", lambda: reached.append(sys._getframe(1).f_code))
+    assert bench.train("break") == bench.in_thread
+    assert {code.co_name for code in reached} == {"augment"}
+
+
+def test_a_killed_process_costs_only_time_even_if_no_other_can_start(
+    bench: Bench, said: list[str]
+) -> None:
+    (bench.folder / "mine.py").write_text(TASK.replace("200", "100"))
+    assert bench.train("kill") == bench.in_thread
+    assert len(pids(bench.folder)) == 2
+    (line,) = [line for line in said if "one after the other" in line]
+    assert "mine.py is not the file with which the run began" in line
+
+
+@pytest.mark.skipif(os.cpu_count() == 1, reason="one core gets no processes")
+def test_a_run_learns_beside_an_endless_training_and_leaves_no_process(tmp_path: Path) -> None:
+    (tmp_path / "pids").mkdir()
+    here = os.getpid()
+
+    def augment(x: Any) -> Any:
+        if os.getpid() != here:
+            (tmp_path / "pids" / str(os.getpid())).touch()
+            time.sleep(0.5 if x.min() >= 0 else 0.0)
+        return x
+
+    x, y = pictures(20_000)
+    train = {"quick": pictures(200), "slow": (x.abs(), y)}
+    task = fl.torch_task(cnn, train, pictures(100, seed=1), augment=augment)
+    finished = fl.run(
+        task=task, slots=2, mode="concurrent", strategy="fedbuff", quorum=1, versions=4,
+        batch_size=8, learning_rate=0.02, validation=0.0, out=tmp_path / "run", progress=False,
+    )  # fmt: skip
+    assert finished.accuracy > 0.8
+    assert finished.summary["trained_on"] == ["CPU"]
+    assert pids(tmp_path)
+    assert not any(map(is_running, pids(tmp_path)))
+
+
+def test_slots_take_turns_with_a_task_that_cannot_be_sent(said: list[str]) -> None:
+    lock = threading.Lock()
+
+    def augment(x: Any) -> Any:
+        with lock:
+            return x
+
+    in_thread = trainer_of(fl.torch_task(cnn, pictures(60), pictures(9), augment=augment))
+    base = in_thread.initial()
+    with closing(SlotProcesses(2)) as processes:
+        results = [processes.trainer(in_thread.plan).train(base, JOB) for _ in range(2)]
+    np.testing.assert_equal(results[1].tensors, in_thread.train(base, JOB).tensors)
+    (line,) = [line for line in said if "one after the other" in line]
+    assert "cannot pickle '_thread.lock'" in line
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_the_default_number_of_processes_fits(workers: int) -> None:
+    task = fl.torch_task(cnn, pictures(60), pictures(9))
+    experiment = resolve({}, {"task": task, "clients": 2}).experiment
+    many = Placement(workers=workers, slots=10**6)
+    fitted = affordable(many, experiment, Path(), "real")
+    if workers:
+        assert 1 <= fitted.slots < many.slots
+    else:
+        assert fitted.slots == many.slots
+        assert fitted.processes in (1, 2)

@@ -1,0 +1,222 @@
+"""Lets the slots of a worker train in other processes, if their engine needs this.
+
+A slot stays a thread, which talks to the broker and keeps the clients' states. Only the training
+goes to a process. If the processes cannot train the task, the threads take turns instead.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+
+from fluffle.base.logs import silenced
+from fluffle.executors.errors import AtBreakpoint, Broken
+from fluffle.executors.interface import Elsewhere
+from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.provenance import DataDescription
+from fluffle.schemas.tensors import Spec, misfit, spec
+from fluffle.worker.engines.registry import engine_for, make_slot_trainer
+from fluffle.worker.services.job_slot import Done, Trainers, breakpoints_noted, do, open_slot
+from fluffle.worker.services.process_set_up import processes_with_task
+from fluffle.worker.tasks import registry
+from fluffle.worker.tasks.description import describe
+from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
+from fluffle.worker.training.interrupt import TrainingStopped, watched
+
+_log = logging.getLogger(__name__)
+
+Stop = Callable[[], bool]
+
+
+@dataclass(frozen=True)
+class _Base:
+    """What all trainings from one version have in common. A process receives it once."""
+
+    plan: Plan
+    tensors: Tensors
+
+
+class SlotProcesses:
+    """The processes that a worker's slots share. They start with the first training of a plan, and
+    serve only this plan. Thread-safe.
+    """
+
+    def __init__(self, count: int) -> None:
+        """count: the number of processes. With 1, the slots train in this process."""
+        self._count = count
+        #: The devices on which the processes have trained.
+        self.devices: frozenset[str] = frozenset()
+        #: Guards all that follows.
+        self._lock = threading.Lock()
+        #: The base of the newest training; None before a plan's first training.
+        self._base: _Base | None = None
+        #: None if the slots must train this plan themselves.
+        self._executor: Elsewhere | None = None
+        self._warned: set[str] = set()
+
+    def trainer(self, plan: Plan) -> LocalTrainer:
+        """Returns the trainer of one slot. Raises: UserError."""
+        if self._count > 1 and engine_for(plan).needs_own_process:
+            return ProcessTrainer(plan, self)
+        return make_slot_trainer(plan)
+
+    def train(self, plan: Plan, base: Tensors, job: Job, stop: Stop) -> TrainingResult | None:
+        """As ``LocalTrainer.train``. Returns None if this process must do the training."""
+        if stop():
+            raise TrainingStopped  # start no processes for a run that has just ended
+        # A process that trains reads no messages, so it looks for this file.
+        stop_file = Path(tempfile.gettempdir(), f"fluffle-stop-{secrets.token_hex(16)}")
+        try:
+            future = self._submit(plan, base, job, stop_file)
+            if future is None:
+                return None
+            started = time.perf_counter()
+            with watched(stop, stop_file.touch):
+                done = future.result()
+        except Broken:
+            with self._lock:
+                if self._works():
+                    raise  # this client's training ends every process that tries it
+            return None
+        finally:
+            stop_file.unlink(missing_ok=True)
+        return self._result_of(done, time.perf_counter() - started)
+
+    def close(self) -> None:
+        """Wait for the trainings in progress, and end the processes. A later training starts new
+        ones.
+        """
+        with self._lock:
+            self._end()
+
+    def _submit(
+        self, plan: Plan, tensors: Tensors, job: Job, stop_file: Path
+    ) -> Future[Done[TrainingResult]] | None:
+        with self._lock:
+            if self._base is None or self._base.plan != plan:
+                self._end()
+                self._start(plan)
+            if self._base is None or self._base.tensors is not tensors:
+                self._base = _Base(plan, tensors)
+            if self._executor is None:
+                return None
+            self._executor.ahead = 0  # a training in reserve might wait behind a long one
+            return self._executor.submit(do, partial(_train, self._base, job, stop_file))
+
+    def _result_of(self, done: Done[TrainingResult], seconds: float) -> TrainingResult | None:
+        with self._lock:
+            if done.device is not None:
+                self.devices |= {done.device}
+            for warning in done.warnings:
+                if warning not in self._warned:
+                    self._warned.add(warning)
+                    _log.warning("%s", warning)
+        if isinstance(done.error, AtBreakpoint):  # this process has the terminal or the notebook
+            return None
+        if done.error is not None:
+            raise done.error
+        assert done.result is not None
+        done.result.seconds = seconds  # for a simulated device, the wait for a process counts
+        return done.result
+
+    # ---- with the lock
+
+    def _start(self, plan: Plan) -> None:
+        """Start the processes, and wait for the first. Raises: UserError for a faulty task."""
+        weights = spec(make_slot_trainer(plan).initial())  # this process reports a task's mistakes
+        try:
+            self._executor = processes_with_task(
+                plan,
+                _trainers_classes(plan),
+                describe(registry.load_task(plan), DataDescription()),
+                then=partial(_open_slot, plan, weights),
+                processes=self._count,
+                common=(_Base,),
+            )
+        except UserError as error:
+            _warn_of_turns(error)
+        if self._works():
+            _log.info(f"The slots train in {self._count} processes.")
+
+    def _works(self) -> bool:
+        """Returns whether a process answers. If none can, the slots take turns from now on."""
+        if self._executor is None:
+            return False
+        try:
+            self._executor.submit(os.getpid).result()
+        except Broken as error:
+            _warn_of_turns(error)
+            self._executor.shutdown(cancel_futures=True)
+            self._executor = None
+        return self._executor is not None
+
+    def _end(self) -> None:
+        if self._executor is not None:
+            self._executor.shutdown()
+        self._executor = None
+        self._base = None
+        self._warned.clear()
+
+
+class ProcessTrainer:
+    """A slot's ``LocalTrainer`` that trains in the worker's processes."""
+
+    def __init__(self, plan: Plan, processes: SlotProcesses) -> None:
+        self._plan = plan
+        self._processes = processes
+
+    def initial(self) -> Tensors:
+        """As ``LocalTrainer.initial``."""
+        return self._here.initial()
+
+    def train(self, base: Tensors, job: Job, stop: Stop | None = None) -> TrainingResult:
+        """As ``LocalTrainer.train``."""
+        trained = self._processes.train(self._plan, base, job, stop or (lambda: False))
+        return trained or self._here.train(base, job, stop)
+
+    def evaluate(self, weights: Tensors, scope: Scope = ALL) -> tuple[dict[str, float], int]:
+        """As ``LocalTrainer.evaluate``."""
+        return self._here.evaluate(weights, scope)
+
+    @cached_property
+    def _here(self) -> LocalTrainer:
+        return make_slot_trainer(self._plan)
+
+
+def _trainers_classes(plan: Plan) -> list[str]:
+    """Returns the names of the classes that a trainer loads."""
+    local, _ = registry.in_use()
+    task = plan.task.name if local is None else os.path.abspath(local)
+    return [task, plan.partition.kind, plan.training.algorithm or ""]
+
+
+def _warn_of_turns(why: UserError) -> None:
+    _log.warning(f"The slots train one after the other, and use only one core: {why}")
+
+
+# ---- in the other processes
+
+
+def _open_slot(plan: Plan, weights: Spec) -> None:
+    """weights: those of the worker's own model. Raises: UserError."""
+    with silenced(logging.getLogger("fluffle")), breakpoints_noted():
+        trainer = make_slot_trainer(plan)
+    if wrong := misfit(spec(trainer.initial()), weights):
+        raise UserError(
+            f"model() returns another model there ({wrong}). Make settings such as the default "
+            "dtype inside model()."
+        )
+    open_slot(lambda plan: trainer, is_elsewhere=True)
+
+
+def _train(base: _Base, job: Job, stop_file: Path, trainers: Trainers) -> TrainingResult:
+    return trainers.of(base.plan).train(base.tensors, job, stop_file.exists)
