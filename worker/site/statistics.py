@@ -6,17 +6,19 @@ k is ``min_count`` of the policy. A small count is also withheld if it follows f
   together have k examples or more.
 - missing values: from the total and the number of values. So both are withheld.
 - a rare value, such as the ones in a column of zeros: from the mean and the deviation.
-- a few new or removed examples: from an earlier answer. So the site answers only if its number of
-  examples is the same as in each earlier answer, or differs by k or more.
+- a rare category of a one-hot encoding: from the means of its siblings (``one_hot``).
+- a few new, removed or changed examples: from an earlier answer. So the site tells a count only if
+  it is the same as in each earlier answer, or differs by k or more.
 
-These rules are not differential privacy.
+These rules are not differential privacy. docs/site-results.md lists what they do not protect.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +28,7 @@ from fluffle.base.names import distinct_names
 from fluffle.schemas.fields import MAX_METRIC
 from fluffle.schemas.statistics import MAX_CLASSES, MAX_COLUMNS, MAX_NAME, Column, Statistics
 from fluffle.worker.aliases import Nested
+from fluffle.worker.site.one_hot import Category, revealing
 from fluffle.worker.site.policy import SharedStatistics
 from fluffle.worker.tasks.declared import columns_of, names_of
 from fluffle.worker.tasks.origins import origin_of
@@ -62,6 +65,19 @@ class _Values:
     array: NDArray[np.generic]
 
 
+@dataclass
+class _Told:
+    """The counts of one column that earlier answers have told. Zero is always known, so that a
+    small count is withheld like a small change.
+    """
+
+    count: set[int] = field(default_factory=lambda: {0})
+    #: Examples without a value, rows of the file that were left out, and both together.
+    lacking: set[int] = field(default_factory=lambda: {0})
+    left_out: set[int] = field(default_factory=lambda: {0})
+    missing: set[int] = field(default_factory=lambda: {0})
+
+
 def statistics_of(
     task: Task, request_id: str, allowed: SharedStatistics, earlier: Sequence[Statistics]
 ) -> Statistics:
@@ -83,23 +99,25 @@ def statistics_of(
         found += _columns(y, "y", None)
     if len(found) > MAX_COLUMNS:
         raise Withheld(f"the data have more than {MAX_COLUMNS:,} columns")
-    names = {values.name for values in found}
-    similar = [one for one in earlier if names & {column.name for column in one.columns}]
-    if any(_is_small(abs(examples - one.examples), least) for one in similar):
+    # Another task may read the same examples, so every earlier answer counts.
+    if _is_near(examples, (one.examples for one in earlier), least):
         raise Withheld(
             f"the number of examples differs by less than {least} from an earlier answer, so a "
             "new answer would reveal these few examples"
         )
     left_out = dict(origin_of(next(leaves(y))).missing)
+    told = _told_counts(earlier)
     columns = [
-        _described(values, left_out.get(values.name, 0), least)
+        _described(values, left_out.get(values.name, 0), least, told[values.name])
         if allowed.allows(values.name)
         else Column(name=values.name, is_target=values.is_target)
         for values in found
     ]
+    for place in revealing(_shown_categories(found, columns), least):
+        columns[place] = columns[place].model_copy(update={"mean": None, "deviation": None})
     classes: dict[str, int | None] = {}
     if labels is not None and allowed.allows(CLASSES):
-        classes = _classes(labels, names_of(task.classes), least, similar)
+        classes = _classes(labels, names_of(task.classes), least, earlier)
     return Statistics(request_id=request_id, examples=examples, classes=classes, columns=columns)
 
 
@@ -113,9 +131,8 @@ def shown_counts(
     """
 
     def tells_of_few(name: str) -> bool:
-        before = [known for one in earlier if (known := one.get(name)) is not None]
-        changes = [abs(counts[name] - known) for known in before]
-        return counts[name] < least or any(_is_small(change, least) for change in changes)
+        before = (one.get(name) for one in earlier)
+        return counts[name] < least or _is_near(counts[name], before, least)
 
     withheld = set(filter(tells_of_few, counts))
     for name in sorted(counts.keys() - withheld, key=lambda name: (counts[name], name)):
@@ -126,8 +143,32 @@ def shown_counts(
     return {name: None if name in withheld else count for name, count in counts.items()}
 
 
-def _is_small(count: int, least: int) -> bool:
-    return 0 < count < least
+def _is_near(count: int, known: Iterable[int | None], least: int) -> bool:
+    """Returns whether the count differs from a known one, but by less than ``least``."""
+    return any(0 < abs(count - other) < least for other in known if other is not None)
+
+
+def _told_counts(earlier: Sequence[Statistics]) -> defaultdict[str, _Told]:
+    """Returns what these answers have told, by the name of the column."""
+    by_name: defaultdict[str, _Told] = defaultdict(_Told)
+    for answer in earlier:
+        for column in answer.columns:
+            if column.count is None:
+                continue
+            told = by_name[column.name]
+            lacking = answer.examples - column.count
+            told.count.add(column.count)
+            told.lacking.add(lacking)
+            if column.missing is not None:
+                told.missing.add(column.missing)
+                told.left_out.add(column.missing - lacking)
+    return by_name
+
+
+def _shown_categories(found: Sequence[_Values], columns: Sequence[Column]) -> list[Category]:
+    """Returns the columns with two different values whose means are not withheld."""
+    shown = (place for place, column in enumerate(columns) if column.mean is not None)
+    return [category for place in shown if (category := Category.of(place, found[place].array))]
 
 
 def _class_labels(task: Task, y: Nested) -> NDArray[np.int64] | None:
@@ -180,7 +221,7 @@ def _label(name: str) -> str:
     return printable(name, MAX_NAME)
 
 
-def _described(values: _Values, left_out: int, least: int) -> Column:
+def _described(values: _Values, left_out: int, least: int, told: _Told) -> Column:
     """left_out: how many rows of the file are no examples, because they lack this value."""
     counts, means, squares = _moments(values.array)
     has_value = counts > 0
@@ -188,16 +229,21 @@ def _described(values: _Values, left_out: int, least: int) -> Column:
     lacking = len(counts) - count
     if count < least:
         return Column(name=values.name, is_target=values.is_target)
-    shows_count = not _is_small(lacking, least)
-    shows_missing = shows_count and not _is_small(left_out, least)
+    missing = lacking + left_out
+    hides_count = _is_near(count, told.count, least) or _is_near(lacking, told.lacking, least)
+    hides_missing = (
+        hides_count
+        or _is_near(left_out, told.left_out, least)
+        or _is_near(missing, told.missing, least)
+    )
     mean = deviation = None
     if not _has_rare_values(means[has_value], least):
         mean, deviation = _rounded(counts[has_value], means[has_value], squares[has_value])
     return Column(
         name=values.name,
         is_target=values.is_target,
-        count=count if shows_count else None,
-        missing=lacking + left_out if shows_missing else None,
+        count=None if hides_count else count,
+        missing=None if hides_missing else missing,
         mean=mean,
         deviation=deviation,
     )

@@ -14,6 +14,7 @@ from fluffle.schemas.statistics import MAX_CLASSES, MAX_COLUMNS, MAX_NAME, Colum
 from fluffle.sites.pooled import Pooled, Total
 from fluffle.worker.site.policy import SharedStatistics
 from fluffle.worker.site.statistics import Withheld, shown_counts, statistics_of
+from fluffle.worker.tasks.origins import Origin, note
 from fluffle.worker.tasks.task import Examples, Task
 
 
@@ -153,3 +154,60 @@ def test_the_largest_answer_fits_into_a_letter_and_a_larger_one_is_refused() -> 
     assert len(answer.body()) <= MAX_LETTER_BYTES
     with pytest.raises(Withheld, match="more than 2,000 columns"):
         told(np.zeros((10, MAX_COLUMNS + 1)))
+
+
+def one_hot(*counts: int) -> np.ndarray:
+    return np.eye(len(counts))[np.repeat(np.arange(len(counts)), counts)]
+
+
+@pytest.mark.parametrize(
+    ("x", "shown"),
+    [
+        (one_hot(120, 3, 60, 17), [0, 2]),
+        (one_hot(120, 3, 73, 4), [0]),  # the two rare ones are few together
+        (one_hot(120, 6, 68, 6), [0, 2]),
+        (one_hot(3, 120, 60, 17)[:, 1:], [0, 1]),  # the rare category has no column
+        (2 * one_hot(120, 3, 60, 17) - 1, [0, 2]),
+        (np.vstack([one_hot(120, 3, 60, 17), np.full((30, 4), np.nan)]), [0, 2]),
+        (np.insert(one_hot(120, 3, 77), 1, np.arange(200) % 2, axis=1), [0, 1]),
+        (np.hstack([one_hot(150, 50), one_hot(17, 3, 180), one_hot(100, 100)]), [0, 1, 4, 5, 6]),
+        (one_hot(120, 10, 70), [0, 1, 2]),
+    ],
+)
+def test_no_rare_category_follows_from_its_siblings(x: np.ndarray, shown: list[int]) -> None:
+    columns = told(x).columns
+    assert [place for place, one in enumerate(columns) if one.mean is not None] == shown
+    assert [place for place, one in enumerate(columns) if one.deviation is not None] == shown
+
+
+def test_a_few_changed_missing_values_do_not_follow_from_an_earlier_answer() -> None:
+    def counts(examples: int, lacking: int, left_out: int, *earlier: Statistics) -> Statistics:
+        x = patients(1, examples)
+        x[:lacking, 0] = np.nan
+        y = np.arange(examples) % 2
+        note(Origin(missing=(("x[0]", left_out),)), y)
+        return told(x, y, earlier)
+
+    first = counts(200, 30, 20)
+    expected = {
+        (200, 30, 20): (170, 50),
+        (200, 28, 20): (None, None),
+        (240, 33, 20): (None, None),  # three of the new examples have no value
+        (240, 67, 20): (None, None),  # three of them have one
+        (200, 30, 21): (170, None),
+        (240, 50, 23): (190, None),
+        (240, 50, 40): (190, 90),
+    }
+    for now, (count, missing) in expected.items():
+        column = counts(*now, first).columns[0]
+        assert (column.count, column.missing) == (count, missing), now
+
+
+def test_an_earlier_answer_counts_whatever_its_columns_were() -> None:
+    texts = np.array(["a letter"] * 200)
+    first = told(texts)
+    for x in (texts[:199], patients(1, 199)):
+        with pytest.raises(Withheld, match="differs by less than 10 from an earlier answer"):
+            told(x, earlier=[first])
+    relabelled = np.array([0] * 101 + [1] * 99)
+    assert told(texts, relabelled, [first]).classes == {}
