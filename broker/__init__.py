@@ -6,6 +6,7 @@ from fluffle.broker.errors import (
     Closed,
     LeadershipLost,
     MessageTooLarge,
+    Recalled,
     TopologyMismatch,
 )
 from fluffle.broker.transport import (
@@ -30,6 +31,7 @@ __all__ = [
     "Letterbox",
     "Log",
     "MessageTooLarge",
+    "Recalled",
     "TopologyMismatch",
     "WorkerPort",
 ]

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from fluffle.base.sizes import MIB, human_bytes
-from fluffle.broker.errors import Closed, LeadershipLost, MessageTooLarge
+from fluffle.broker.errors import Closed, LeadershipLost, MessageTooLarge, Recalled
 from fluffle.broker.memory_queues import Newest, Order, WorkQueue
 from fluffle.broker.topology import DELIVERY_LIMIT, EVENTS_MAX_LENGTH, EVENTS_TTL_S
 from fluffle.broker.transport import Delivery, Envelope
@@ -313,6 +313,7 @@ class EmbeddedWorkerPort:
         self._broker = broker
         self._slots = slots
         self._closed = False
+        self._is_allowed: Callable[[], bool] = lambda: True
         with broker.changed:
             if broker.models.envelope is not None:
                 self.mailbox.offer(broker.models.envelope)
@@ -354,13 +355,19 @@ class EmbeddedWorkerPort:
             self._broker.changed.notify_all()
 
     def submit(self, envelope: Envelope) -> None:
-        """Send an update. Waits while the queue is full. Raises: MessageTooLarge, Closed."""
+        """Send an update. Waits while the queue is full. Raises: as ``WorkerPort.submit``."""
         self._broker.check_size(envelope)
         with self._broker.changed:
             self._broker.changed.wait_for(lambda: self._closed or self._has_room(envelope))
             self._check_open()
+            if not self._is_allowed():
+                raise Recalled
             self._broker.updates.put(envelope)
             self._broker.changed.notify_all()
+
+    def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
+        """From now on, ``submit`` raises Recalled instead of sending if this returns False."""
+        self._is_allowed = is_allowed
 
     def emit(self, envelope: Envelope) -> None:
         """Send an event. Returns at once; the event may be lost."""

@@ -1,5 +1,5 @@
 """Errors of the connection to a broker. A person can correct the causes of all these errors, except
-for the last two classes of this module.
+for the last three classes of this module.
 """
 
 from fluffle.base.errors import MayPass, UserError
@@ -53,6 +53,10 @@ class TopologyMismatch(UserError):
 
 class LeadershipLost(Exception):
     """Another aggregator leads the run. This aggregator must stop, and must not record anything."""
+
+
+class Recalled(Exception):
+    """A message is not sent, or not sent again, because its sender no longer allows that."""
 
 
 class Closed(Exception):

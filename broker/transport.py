@@ -13,7 +13,7 @@ newest model (``fluffle.schemas.messages.order``).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -279,7 +279,12 @@ class WorkerPort(Protocol):
         """Send a message that must not be lost; returns when the broker has confirmed it.
 
         Waits, with a log message, while the broker is not reachable or its queue is full. Raises:
-        MessageTooLarge, Closed.
+        MessageTooLarge, Closed, Recalled.
+        """
+
+    def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
+        """From now on, ``submit`` asks this function before each attempt to send a message or a
+        part. If it returns False, ``submit`` raises Recalled. Any thread may call the function.
         """
 
     def emit(self, envelope: Envelope) -> None:

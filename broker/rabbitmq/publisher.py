@@ -21,7 +21,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pika.spec import Basic, BasicProperties
 
 from fluffle.base.sizes import human_bytes
-from fluffle.broker.errors import MessageTooLarge
+from fluffle.broker.errors import MessageTooLarge, Recalled
 from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES
 from fluffle.broker.rabbitmq.connection import Backoff, Link
 from fluffle.broker.rabbitmq.envelopes import properties
@@ -87,6 +87,8 @@ class Publisher(RobustChannel):
         self.ready = False
         #: The size of the largest message that the broker accepts, as far as this is known.
         self.limit = MAX_MESSAGE_BYTES
+        #: Asked in the I/O thread before waiting messages are sent. False recalls them.
+        self.may_send: Callable[[], bool] = lambda: True
         self._prepare = prepare
         self._user = user
         self._check = check
@@ -121,7 +123,7 @@ class Publisher(RobustChannel):
         silent: a function that is called if a confirm takes longer than ``SILENT_S``.
         at_once: how many messages may be in flight.
         Returns the longest time without a confirm, in seconds.
-        Raises: MessageTooLarge, and the errors of ``check``.
+        Raises: MessageTooLarge, Recalled, and the errors of ``check``.
         """
         under_way: deque[_Outgoing] = deque()
         last_settled_at = time.time()
@@ -253,7 +255,7 @@ class Publisher(RobustChannel):
         sent_as = properties(envelope, user=self._user, correlation_id=number, expires_s=expires_s)
         return _Outgoing(number, route, envelope.body, sent_as, instead)
 
-    # The callers of the next two methods must hold the lock ``changed``.
+    # The callers of the next three methods must hold the lock ``changed``.
 
     def _repeat(self, outgoing: Iterable[_Outgoing]) -> None:
         """Put messages in front of the waiting ones, to send them again, but no cancelled ones."""
@@ -266,6 +268,13 @@ class Publisher(RobustChannel):
         for out in outgoing:
             self._waiting.pop(out.number, None)
             out.state = _State.SETTLED
+
+    def _recall(self) -> None:
+        waiting = list(self._waiting.values())
+        self._cancel(waiting)
+        for out in waiting:
+            out.error = Recalled()
+        self.link.changed.notify_all()
 
     def _confirming(self, _frame: object) -> None:
         self._next_tag = 1
@@ -282,6 +291,8 @@ class Publisher(RobustChannel):
         if not self.ready or channel is None:
             return
         with self.link.changed:
+            if self._waiting and not self.may_send():
+                self._recall()
             waiting = list(self._waiting.values())
             self._waiting = {}
             for out in waiting:

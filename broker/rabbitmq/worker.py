@@ -7,6 +7,7 @@ import random
 import socket
 import struct
 import time
+from collections.abc import Callable
 from functools import partial
 
 from pika.channel import Channel
@@ -150,6 +151,9 @@ class RabbitMQWorkerPort(Port):
     def submit(self, envelope: Envelope) -> None:
         if not self._publisher.whole(envelope.size, partial(self._submit, envelope)):
             self._submit(self._submit_parts(envelope).notice(envelope))
+
+    def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
+        self._publisher.may_send = is_allowed
 
     def _submit(self, envelope: Envelope) -> None:
         self._publisher.publish(self._topology.updates.route, [envelope])

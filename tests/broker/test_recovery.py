@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fluffle.broker import Envelope, LeadershipLost, MessageTooLarge
+from fluffle.broker import Envelope, LeadershipLost, MessageTooLarge, Recalled
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 
@@ -43,6 +43,31 @@ def test_a_channel_that_the_broker_closes_is_opened_again(rabbit, ports, update,
     worker.submit(update("v"))
     assert receive(leader, 1)[0].envelope.body == b"v"
     assert any("PRECONDITION_FAILED" in text for text in rabbit.status)
+
+
+def test_an_update_that_waits_for_the_broker_can_be_recalled(rabbit, proxy, ports, update, until):
+    # Given an update that waits, because the broker is away
+    leader = ports.leader(rabbit.broker)
+    leader.consume(10)
+    worker = ports.worker(RabbitMQBroker(proxy.url, rabbit.topology.federation))
+    allowed = threading.Event()
+    allowed.set()
+    worker.submit_only_if(allowed.is_set)
+    proxy.refuse(True)
+    proxy.reset()
+    until(lambda: not worker._publishing.is_up)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(worker.submit, update("recalled"))
+        until(lambda: bool(worker._publisher._waiting))
+        # When it is no longer allowed, and the broker returns
+        allowed.clear()
+        proxy.refuse(False)
+        with pytest.raises(Recalled):
+            waiting.result(PATIENCE_S)
+    # Then only a later update arrives
+    allowed.set()
+    worker.submit(update("later"))
+    assert receive(leader, 1)[0].envelope.body == b"later"
 
 
 def test_of_updates_in_the_queue_no_more_than_are_ahead_are_sent(

@@ -19,9 +19,10 @@ another place. The site logs this hash when it starts and when it stops. ``fluff
 prints the hash, and compares it with the value of its option ``--head``.
 
 The line ``sending`` is on disk before the message leaves, so the log contains all messages that
-were sent. After a crash, the line ``confirmed`` may be missing after a line ``sending``. If a loss
-of power has cut the last line short, the site removes this line at its next start, and records the
-removal in the log.
+were sent. After a crash, the line ``confirmed`` may be missing after a line ``sending``. The line
+``recalled`` takes its place if the site has stopped trying to send the message. If a loss of power
+has cut the last line short, the site removes this line at its next start, and records the removal
+in the log.
 """
 
 from __future__ import annotations

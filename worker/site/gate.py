@@ -16,7 +16,7 @@ gate::
     held-out metrics ──> [evaluation]? ─> take out metrics ─> hours? ─> updates an hour? ─> bytes?
             ─> as above, with their values in the audit log
     event ──> hours? ─> audit: event ─> send    anything else ──> audit: withheld
-    letter ──> hours? ─> updates an hour? ─> bytes? ─> audit: sending, with its content ─> send
+    letter ──> hours? ─> bytes? ─> audit: sending, with its content ─> send
 
 With secure aggregation, a masked update cannot be checked. So the service gives the gate an
 unmasked update. The gate checks the tensors, and then masks them.
@@ -42,7 +42,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from fluffle.broker import Delivery, Envelope, Letterbox, WorkerPort
+from fluffle.broker import Delivery, Envelope, Letterbox, Recalled, WorkerPort
 from fluffle.broker.memory_queues import Order
 from fluffle.schemas import (
     ClientFailed,
@@ -73,6 +73,9 @@ HOUR_S = 3600.0
 _MODELS = 16
 #: A clipped update may be longer than the norm by this factor, because of rounding.
 _SLACK = 1.001
+#: The messages that count towards ``updates_an_hour``. Failures count, because a model can be built
+#: so that a failure reveals something about the data.
+_ANSWERS = (ClientUpdate.type, ClientFailed.type)
 
 
 class _Sent(NamedTuple):
@@ -179,7 +182,7 @@ class Gate:
         """Returns a letter that the site has never received before, and writes it to the audit log.
         Returns None if there is none, or if the policy would forbid an answer now.
         """
-        while self._letterbox is not None and self.is_open:
+        while self._letterbox is not None and self.sends_letters:
             envelope = self._letterbox.receive()
             if envelope is None:
                 break
@@ -210,7 +213,7 @@ class Gate:
 
     def submit(self, envelope: Envelope) -> None:
         """Send the message if the policy allows it. If the policy forbids the message, write the
-        reason to the audit log.
+        reason to the audit log. Raises: as ``WorkerPort.submit``.
         """
         try:
             rho, leaving = self._judge(envelope)
@@ -222,10 +225,17 @@ class Gate:
         cost = {} if rho is None else {"rho": rho}
         self._log("sending", leaving, **cost)
         self._count(_Sent(self._clock(), leaving.size, leaving.type), rho)
-        self._port.submit(leaving)
+        try:
+            self._port.submit(leaving)
+        except Recalled:
+            self.record("recalled", message_id=leaving.message_id)
+            raise
         self.bytes_up += leaving.size
-        if self._audit is not None:
-            self._audit.add("confirmed", message_id=leaving.message_id)
+        self.record("confirmed", message_id=leaving.message_id)
+
+    def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
+        """From now on, a message that waits for the broker is recalled if this returns False."""
+        self._port.submit_only_if(is_allowed)
 
     def emit(self, envelope: Envelope) -> None:
         """Send a message that only informs, for example that the site has joined a run."""
@@ -239,8 +249,13 @@ class Gate:
 
     @property
     def is_open(self) -> bool:
-        """Whether the policy's hours and budgets allow sending now."""
+        """Whether the policy's hours and budgets allow sending an update now."""
         return not self._closed()
+
+    @property
+    def sends_letters(self) -> bool:
+        """Whether the policy's hours and bytes allow sending a letter now."""
+        return not (self._shut() or self._no_bytes_left())
 
     def send_letter(self, letter: Letter) -> bool:
         """Send a letter if the policy's hours and budgets allow it; returns whether it was sent.
@@ -249,7 +264,7 @@ class Gate:
         assert self._letterbox is not None, "letters answer letters"
         envelope = Envelope.of_letter(letter)
         about = _about_letter(envelope)
-        if why := self._shut() or self._too_many() or self._too_large(envelope):
+        if why := self._shut() or self._too_large(envelope):
             self.record("withheld", why=why, **about)
             _log.warning(f"not sent: {why}")
             return False
@@ -377,11 +392,9 @@ class Gate:
 
     def _too_many(self) -> str:
         limit = self._policy.traffic.updates_an_hour
-        # Failures also count, because a model can be built so that a failure reveals something
-        # about the data. Held-out metrics come with an update, and count as a part of it.
         if limit is None:
             return ""
-        if sum(sent.type != Evaluation.type for sent in self._sent_within(HOUR_S)) >= limit:
+        if sum(sent.type in _ANSWERS for sent in self._sent_within(HOUR_S)) >= limit:
             return f"the site has sent {limit} updates within an hour, the policy's limit"
         return ""
 
@@ -407,13 +420,14 @@ class Gate:
         return ""
 
     def _closed(self) -> str:
-        """Returns the reason why no message may be sent now, or "" if messages may be sent."""
-        if shut := self._shut():
-            return shut
+        """Returns the reason why no update may be sent now, or "" if one may be sent."""
+        return self._shut() or self._no_bytes_left() or self._too_many()
+
+    def _no_bytes_left(self) -> str:
         limit = self._policy.traffic.bytes_a_day
         if limit is not None and self._bytes_today() >= limit:
             return f"the site has sent {limit} bytes within a day, the policy's limit"
-        return self._too_many()
+        return ""
 
     def _received(self, envelope: Envelope | None) -> Envelope | None:
         if envelope is None or envelope is self._newest:

@@ -33,7 +33,7 @@ import numpy as np
 
 from fluffle.base.errors import contained, describe, printable
 from fluffle.base.sizes import human_bytes
-from fluffle.broker import Closed, Envelope
+from fluffle.broker import Closed, Envelope, Recalled
 from fluffle.plugins.registry import error_line
 from fluffle.schemas import (
     Assignment,
@@ -126,6 +126,7 @@ class ResidentService(Service):
         self._shutdown = Shutdown(gate)
         self._desk = StudyDesk(gate, studies, client) if studies else None
         self._task_choice = TaskChoice(gate.policy, studies, stay)
+        gate.submit_only_if(self._task_choice.is_still_allowed)
         #: What ``_tasks`` and ``_trainers`` are made of.
         self._choice: Choice | None = None
         self._open_task = open_task
@@ -149,13 +150,16 @@ class ResidentService(Service):
 
     def _watch_models(self) -> None:
         _log.info(f"{self._client} waits for a model")
+        has_news = False
         try:
             for arrived in models(self._port, self._client, self._shutdown.told):
                 if self._outside is not None and time.monotonic() > self._outside[1]:
                     raise UserError(self._outside[0])
-                has_news = self._desk is not None and self._desk.catch_up()
-                if has_news and arrived is None and self._unanswered is not None:
-                    self._take_part(self._unanswered, 0)
+                has_news |= self._desk is not None and self._desk.catch_up()
+                if has_news and self._port.is_open:
+                    has_news = False
+                    if arrived is None and self._unanswered is not None:
+                        self._take_part(self._unanswered, 0)
                 if arrived is not None and self._on_model_arrived(*arrived):
                     return
                 while not self._shutdown.told.is_set() and (letter := self._port.receive_letter()):
@@ -211,7 +215,14 @@ class ResidentService(Service):
         if model.version < self._behind[0]:  # a new leader has continued from an older copy
             self._behind = (-1, 0)
         if not model.asks_for_weights and (model.version, model.attempt) > self._behind:
-            self._contribute(model)
+            try:
+                self._contribute(model)
+            except Recalled:
+                _log.info(
+                    f"the answer to version {model.version} is recalled, because the approval "
+                    "ended while it waited for the broker"
+                )
+                self._accepts_task(model)  # tells the aggregator
 
     # ---- admission
 
@@ -357,7 +368,7 @@ class ResidentService(Service):
                 file = kept.store(task, state, measured, self._contribution if took_part else None)
                 self._port.record("kept", run_id=model.run.run_id, version=model.version)
                 _log.info(f"version {model.version} is stored in {file}; {measured}")
-        except OtherTask:
+        except (OtherTask, Recalled):
             pass  # the site has refused this run
         except Closed:
             raise

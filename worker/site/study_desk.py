@@ -60,7 +60,7 @@ class StudyDesk:
             self._stamp = stamp
             self._log_decisions()
             self._has_news = self._has_news or bool(self._studies.all())
-        if not (self._has_news and self._gate.is_open):
+        if not (self._has_news and self._gate.sends_letters):
             return False
         self._has_news = False
         self._gate.send_letter(self._standings())

@@ -52,7 +52,7 @@ class TaskChoice:
         self._is_fresh = not stay
         self._choice: Choice | None = None
         #: The plan and the decisions for which ``_choice`` was made.
-        self._basis: object = None
+        self._basis: tuple[Plan, object] | None = None
 
     @property
     def has_only_studies(self) -> bool:
@@ -71,15 +71,34 @@ class TaskChoice:
         if basis == self._basis:
             return self._choice
         self._basis = None
-        kept = self._studies.all() if self._studies else []
-        related = [one for one in kept if one.study.has_task_of(plan)]
-        decided = [one for one in related if one.decision and not one.study.other_settings(plan)]
-        if decided:
-            self._use_study(plan.run, decided[-1])
+        related = self._related(plan)
+        if decided := _last_decided(plan, related):
+            self._use_study(plan.run, decided)
         elif Choice(plan.run) != self._choice:
             self._use_own(plan, plan.run, related)
         self._basis = basis
         return self._choice
+
+    def is_still_allowed(self) -> bool:
+        """Returns whether the decisions still allow the last choice; True if there is none.
+
+        This changes nothing, so another thread may ask while the choosing thread waits.
+        """
+        if self._basis is None or self._choice is None or self._studies is None:
+            return True
+        plan, stamp = self._basis
+        if stamp == self._studies.stamp():
+            return True
+        try:
+            decided = _last_decided(plan, self._related(plan))
+        except UserError:  # the next choice reports it
+            return False
+        return decided.state == "approved" if decided else not self._choice.study
+
+    def _related(self, plan: Plan) -> list[KeptStudy]:
+        """Returns the studies with the run's name and code."""
+        kept = self._studies.all() if self._studies else []
+        return [one for one in kept if one.study.has_task_of(plan)]
 
     def _use_study(self, run: RunTask, kept: KeptStudy) -> None:
         assert self._studies is not None
@@ -129,6 +148,12 @@ class TaskChoice:
         except UserError:
             forget_all(file.parent)  # or the next study would import this one's modules
             raise
+
+
+def _last_decided(plan: Plan, related: list[KeptStudy]) -> KeptStudy | None:
+    """Returns the study whose decision applies to this plan; None if there is none."""
+    decided = [one for one in related if one.decision and not one.study.other_settings(plan)]
+    return decided[-1] if decided else None
 
 
 def _no_study(plan: Plan, run: RunTask) -> str:

@@ -211,6 +211,9 @@ class FaultyWorkerPort:
         self._answered.add(envelope.message_id)
         self._world.point("confirmed")
 
+    def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
+        self.inner.submit_only_if(is_allowed)
+
     def emit(self, envelope: Envelope) -> None:
         self._world.point("emit")
         self.inner.emit(envelope)

@@ -32,6 +32,7 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas.masking import Member, Sealed, mask_sum, public_key, real
+from fluffle.schemas.statistics import Statistics
 from fluffle.schemas.steps import Clip, Custom, Noise
 from fluffle.worker.site import audit
 from fluffle.worker.site.audit import AuditLog
@@ -328,6 +329,28 @@ def test_budgets_hold_over_restarts_and_come_back_with_time(tmp_path: Path) -> N
     assert site.gate.wait_model(None, 1.0) is not None
     assert site.send() == ""
     assert site.arrived() == 3
+
+
+class Outbox(list[Envelope]):
+    """A letterbox that receives nothing."""
+
+    send = list.append
+
+    def receive(self) -> None:
+        return None
+
+
+def test_letters_are_no_updates(tmp_path: Path) -> None:
+    site = Site(tmp_path, {"traffic": {"updates_an_hour": 1}})
+    letters = Outbox()
+    site.gate = Gate(site.broker.worker("lab", 0), site.policy, site.log, letterbox=letters)
+    assert site.gate.send_letter(Statistics(request_id="before"))
+    site.model()
+    assert site.send() == ""
+    assert not site.gate.is_open
+    assert site.gate.sends_letters
+    assert site.gate.send_letter(Statistics(request_id="after"))
+    assert len(letters) == 2
 
 
 def test_bytes_of_a_day_are_counted(tmp_path: Path) -> None:

@@ -6,6 +6,10 @@ import hashlib
 import json
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -16,20 +20,26 @@ from hypothesis import strategies as st
 from typer.testing import CliRunner
 
 from fluffle.broker import Envelope
+from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.commands.app import app
 from fluffle.plugins.code_files import code_sha256
-from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError
 from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.studies import Proposal, Study, site_settings
 from fluffle.sites.proposals import study_of
 from fluffle.sites.review import review
+from fluffle.worker.site.audit import AuditLog
+from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.run_record import fingerprint, run_record
+from fluffle.worker.site.service import ResidentService
 from fluffle.worker.site.studies import KeptStudy, Studies
 from fluffle.worker.site.task_choice import TaskChoice
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.same_task import OtherTask
+from tests.integration.processes import wait_until
 from tests.sites.test_site import TASK, says
+from tests.worker.site.test_policy import Outbox
 
 #: The task leaves a trace when it is imported, and has a module beside it.
 TRACED = f"{TASK}\nfrom study_words import WORD\nMeans.word = WORD\nopen('has-run', 'w').close()\n"
@@ -203,6 +213,48 @@ def test_a_decision_also_holds_against_the_sites_own_copy(tasks: TaskChoice) -> 
     says("site", "withdraw", "site", study.sha256)
     with pytest.raises(OtherTask, match="the site has withdrawn the study first"):
         tasks.choose(run_of(study))
+
+
+@pytest.mark.parametrize("withdraws", [True, False])
+def test_an_update_that_waits_for_the_broker_ends_with_its_approval(
+    tasks: TaskChoice, withdraws: bool
+) -> None:
+    # Given a site whose update waits, because the broker's queue is full
+    study, other = proposed(), proposed("other")
+    np.save("data/rows.npy", np.ones((7, 3)))
+    approve(study)
+    broker = EmbeddedBroker(max_updates_bytes=1)
+    leader = broker.aggregator()
+    leader.lead(1)
+    broker.worker("lab-2", 0).submit(Envelope(b"fills the queue", "client-update"))
+    log = AuditLog(Path("site/audit.jsonl"))
+    gate = Gate(broker.worker("lab-1", 0), SitePolicy(), log, letterbox=Outbox())
+    service = ResidentService(gate, "lab-1", stay=True, studies=Studies(Path("site")))
+    model = GlobalModel(
+        run=RunStamp(run_id="run", run_started=1, epoch=1),
+        version=0,
+        plan=run_of(study),
+        tensors={"trainable/mean": np.zeros(3, np.float32)},
+    )
+    leader.publish_model(Envelope.of(model))
+    with closing(log), ThreadPoolExecutor() as pool:
+        running = pool.submit(service.run)
+        try:
+            wait_until(lambda: '"client-update"' in log.path.read_text())
+            # When a person decides about this study or another, and the queue is worked off
+            if withdraws:
+                says("site", "withdraw", "site", study.sha256)
+            else:
+                says("site", "reject", "site", other.sha256)
+            leader.consume(10)
+            deliveries = iter(partial(leader.receive, 60), None)
+            _, answer = islice((one for one in deliveries if not one.is_event), 2)
+        finally:
+            service.stop()
+        running.result(60)
+    # Then only a withdrawal stops the update, and the aggregator and the audit log learn of it
+    assert answer.envelope.type == ("client-failed" if withdraws else "client-update")
+    assert len([*gate.recorded("recalled")]) == withdraws
 
 
 def test_the_policys_list_of_tasks_holds_for_studies_and_for_edited_files(
