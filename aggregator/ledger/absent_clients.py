@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
-from fluffle.aggregator.ledger.failed_clients import failed_clients
+from fluffle.aggregator.ledger.failed_clients import FailedClient
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas.messages import client_of
 
-#: The number of clients that are named for each reason.
+#: The reason of clients that ``failed_clients`` explains. All of them are named.
+FAILED = "failed"
+#: The number of clients that are named for each other reason.
 _NAMED = 10
 
 
@@ -24,7 +27,7 @@ class AbsentClients:
     clients: list[str] = field(default_factory=list)
 
 
-def absent_clients(ledger: LedgerReader) -> list[AbsentClients]:
+def absent_clients(ledger: LedgerReader, failed: Sequence[FailedClient]) -> list[AbsentClients]:
     """Returns the clients without a counted update, by reason."""
     experiment = ledger.experiment
     if experiment.samples_secretly:
@@ -37,11 +40,12 @@ def absent_clients(ledger: LedgerReader) -> list[AbsentClients]:
         return int(client) < pooled if client.isdecimal() else client in experiment.residents
 
     reasons = dict.fromkeys(experiment.residents, "no update arrived") | _reasons(ledger)
+    reasons |= {one.client: FAILED for one in failed}
     groups: dict[str, AbsentClients] = {}
     for client in sorted(filter(exists, reasons.keys() - present), key=lambda c: (len(c), c)):
         group = groups.setdefault(reasons[client], AbsentClients(reasons[client]))
         group.count += 1
-        if len(group.clients) < _NAMED:
+        if len(group.clients) < _NAMED or group.reason == FAILED:
             group.clients.append(client)
     # A run may have millions of clients, so the others are counted and not listed.
     known = {c for c in chain(present, reasons) if c.isdecimal() and exists(c)}
@@ -68,4 +72,4 @@ def _reasons(ledger: LedgerReader) -> dict[str, str]:
     for update_id, reason in ledger.query("SELECT message_id, reason FROM rejections ORDER BY at"):
         if reason in OF_THEIR_TIME and (client := client_of(run_id, update_id)):
             reasons[client] = f"rejected as {reason}: {REASONS[reason]}"
-    return reasons | {one.client: "failed" for one in failed_clients(ledger)}
+    return reasons

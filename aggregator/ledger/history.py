@@ -50,6 +50,11 @@ def history(ledger: LedgerReader, after: int = -1) -> list[Row]:
     return rows
 
 
+def training_metrics(ledger: LedgerReader) -> dict[int, Row]:
+    """Returns the columns of ``history`` that begin with ``train_``, by version."""
+    return {version: _means(updates) for version, updates in _updates(ledger, -1).items()}
+
+
 def _updates(ledger: LedgerReader, after: int) -> dict[int, list[Any]]:
     by_version: dict[int, list[Any]] = {}
     for version, *update in ledger.query(
@@ -62,20 +67,23 @@ def _updates(ledger: LedgerReader, after: int) -> dict[int, list[Any]]:
 
 
 def _sums(updates: list[Any]) -> Row:
-    examples, staleness, up, down, metrics = zip(*updates, strict=True) if updates else ((),) * 5
+    examples, staleness, up, down, _ = zip(*updates, strict=True) if updates else ((),) * 5
     row: Row = {
         "examples": sum(examples),
         "staleness_mean": sum(staleness) / len(staleness) if updates else None,
         "bytes_up": sum(up),
         "bytes_down": sum(down),
     }
+    return row | _means(updates)
+
+
+def _means(updates: list[Any]) -> Row:
     sums: dict[str, tuple[float, int]] = {}
-    for text, count in zip(metrics, examples, strict=True):
+    for count, *_, text in updates:
         for name, value in json.loads(text).items():
             before, weight = sums.get(name, (0.0, 0))
             sums[name] = (before + value * count, weight + count)
-    means = {TRAIN + name: s / weight for name, (s, weight) in sums.items() if weight}
-    return row | _beside(row, means)
+    return {TRAIN + name: s / weight for name, (s, weight) in sums.items() if weight}
 
 
 def _beside(row: Row, metrics: Row) -> Row:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -19,26 +20,66 @@ from fluffle.schemas.spread import CLIENT, GLOBAL, MEASURES, PERSONAL, spread
 Metrics = dict[str, float]
 
 
-def personal(ledger: LedgerReader) -> Metrics | None:
+@dataclass(frozen=True)
+class OwnModels:
+    """What the clients have told of their own models, up to one version."""
+
+    version: int = -1
+    #: For each measure, the newest value of each client.
+    newest: Mapping[str, Metrics] = field(default_factory=dict)
+    #: The spread of these values over clients. It is empty if nothing is measured.
+    summary: Metrics = field(default_factory=dict)
+
+    def at(self, ledger: LedgerReader, version: int) -> OwnModels:
+        """Returns the same for another version. For a later one, reads only the updates between."""
+        experiment = ledger.experiment
+        are_measured = experiment.keeps_models or experiment.evaluation.by_client
+        if version == self.version or not are_measured:
+            return self
+        start = self if self.version < version else UNTOLD
+        newest = {name: dict(start.newest.get(name, {})) for name in MEASURES}
+        for client, text in ledger.query(
+            "SELECT client, metrics FROM updates WHERE disposition = 'counted' AND turn > 0"
+            " AND version > ? AND version <= ? AND instr(metrics, ?) ORDER BY version, position",
+            start.version,
+            version,
+            f'"{PERSONAL}',
+        ):
+            metrics = json.loads(text)
+            for name, by_client in newest.items():
+                if PERSONAL + name in metrics:
+                    by_client[client] = metrics[PERSONAL + name]
+        return OwnModels(version, newest, _summary(newest))
+
+
+#: What is known before the first version.
+UNTOLD = OwnModels()
+
+
+def personal(ledger: LedgerReader, known: OwnModels = UNTOLD) -> Metrics | None:
     """Summarises how good the clients' own models are now: the worst client, the worst tenth, mean
     and standard deviation, and the number of ``clients``.
 
     Returns None if the run has not measured such models. Clients without a counted update are left
-    out.
+    out. known: where the reading continues.
     """
-    return next(_summaries(ledger, [ledger.latest_version()])) or None
+    return known.at(ledger, ledger.latest_version()).summary or None
 
 
-def with_own_models(ledger: LedgerReader, evaluations: Mapping[int, Metrics]) -> dict[int, Metrics]:
+def with_own_models(
+    ledger: LedgerReader, evaluations: Mapping[int, Metrics], known: OwnModels = UNTOLD
+) -> dict[int, Metrics]:
     """Returns these evaluations of versions with the metrics of the clients' own models, whose
-    names begin with ``personal_``.
+    names begin with ``personal_``. known: where the reading continues.
 
     With ``weights.keep``, the global model has untrained parts, and nobody uses it. Then the own
     models are the result: they give ``accuracy``, ``loss`` and ``client_…``, and the global model's
     metrics get the prefix ``global_``.
     """
-    versions = sorted(evaluations)
-    summaries = dict(zip(versions, _summaries(ledger, versions), strict=True))
+    summaries = {}
+    for version in sorted(evaluations):
+        known = known.at(ledger, version)
+        summaries[version] = known.summary
     if not any(summaries.values()):
         return dict(evaluations)
     merge = _in_place_of if ledger.experiment.keeps_weights else _beside
@@ -62,29 +103,10 @@ def _in_place_of(metrics: Metrics, own: Metrics) -> Metrics:
     return _beside(means | by_client | of_global, own)
 
 
-def _summaries(ledger: LedgerReader, versions: list[int]) -> Iterator[Metrics]:
-    """Yields the summary at each of these rising versions. It is empty if nothing is measured."""
-    experiment = ledger.experiment
-    reports = []
-    if versions and (experiment.keeps_models or experiment.evaluation.by_client):
-        reports = ledger.query(
-            "SELECT version, client, metrics FROM updates WHERE disposition = 'counted'"
-            " AND turn > 0 AND version <= ? AND instr(metrics, ?)"
-            " ORDER BY version DESC, position DESC",
-            versions[-1],
-            f'"{PERSONAL}',
-        )
-    newest: dict[str, dict[str, float]] = {name: {} for name in MEASURES}
-    for version in versions:
-        while reports and reports[-1][0] <= version:
-            _, client, text = reports.pop()
-            metrics = json.loads(text)
-            for name, by_client in newest.items():
-                if PERSONAL + name in metrics:
-                    by_client[client] = metrics[PERSONAL + name]
-        summary: Metrics = {}
-        for name, by_client in newest.items():
-            if by_client:
-                values = np.fromiter(by_client.values(), float)
-                summary |= {**spread(name, values), "clients": len(values)}
-        yield {name: value for name, value in summary.items() if math.isfinite(value)}
+def _summary(newest: Mapping[str, Metrics]) -> Metrics:
+    summary: Metrics = {}
+    for name, by_client in newest.items():
+        if by_client:
+            values = np.fromiter(by_client.values(), float)
+            summary |= {**spread(name, values), "clients": len(values)}
+    return {name: value for name, value in summary.items() if math.isfinite(value)}

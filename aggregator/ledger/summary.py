@@ -44,6 +44,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     elapsed_s = round(now.elapsed_s, 3)
     fraction = now.train_fraction
     decline = decline_of(ledger)
+    failed = failed_clients(ledger)
     return {
         "run_id": now.run_id,
         "status": now.status,
@@ -54,13 +55,13 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "duplicates": now.duplicates,
         "dropouts": now.dropouts,
         "failures": now.failures,
-        "failed_clients": [asdict(client) for client in failed_clients(ledger)],
-        "absent_clients": [asdict(clients) for clients in absent_clients(ledger)],
+        "failed_clients": [asdict(client) for client in failed],
+        "absent_clients": [asdict(clients) for clients in absent_clients(ledger, failed)],
         "accuracy": now.metrics.get("accuracy"),
         "loss": now.metrics.get("loss"),
         "metrics": now.of_model,
         "by_client": now.by_client or None,
-        "personal": personal(ledger),
+        "personal": personal(ledger, now.own_models),
         "keeps_weights": now.experiment.keeps_weights,
         "evaluated_version": now.evaluated_version,
         "decline": asdict(decline) if decline else None,

@@ -18,7 +18,7 @@ from typing import Any, Literal
 
 from fluffle.aggregator.ledger import sums
 from fluffle.aggregator.ledger.damage import blamed
-from fluffle.aggregator.ledger.personal import with_own_models
+from fluffle.aggregator.ledger.personal import UNTOLD, OwnModels, with_own_models
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.seal import is_sealed
 from fluffle.aggregator.ledger.sites import Site, sites
@@ -75,6 +75,8 @@ class Facts:
     #: The newest evaluated version and its metrics.
     evaluated_version: int | None
     metrics: dict[str, float]
+    #: The clients' own models at that version.
+    own_models: OwnModels
     sites: list[Site]
     #: Sums over all recorded updates, by staleness.
     by_staleness: Mapping[int, UpdateSums]
@@ -186,8 +188,11 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
         "SELECT TOTAL(messages), TOTAL(bytes_up), TOTAL(bytes_down) FROM traffic"
     )
     evaluated_version, metrics = sums.newest_evaluation(ledger)
+    own_models = before.own_models if before else UNTOLD
     if evaluated_version is not None:
-        metrics = with_own_models(ledger, {evaluated_version: metrics})[evaluated_version]
+        own_models = own_models.at(ledger, evaluated_version)
+        merged = with_own_models(ledger, {evaluated_version: metrics}, own_models)
+        metrics = merged[evaluated_version]
     return Facts(
         run_id=meta["run_id"],
         status=status_of(ledger.folder, meta["status"]),
@@ -209,6 +214,7 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
         failures=sums.failures(ledger),
         evaluated_version=evaluated_version,
         metrics=metrics,
+        own_models=own_models,
         sites=sites(ledger),
         by_staleness={**known, **added},
         besides=Traffic(*map(int, besides)),
@@ -242,7 +248,8 @@ def evaluations_since(
         " WHERE e.rowid > ? ORDER BY e.rowid",
         before.last_evaluation if before else 0,
     )
-    metrics = with_own_models(ledger, {version: json.loads(text) for version, _, text in rows})
+    stored = {version: json.loads(text) for version, _, text in rows}
+    metrics = with_own_models(ledger, stored, before.own_models if before else UNTOLD)
     return {version: (elapsed_s, metrics[version]) for version, elapsed_s, _ in rows}
 
 

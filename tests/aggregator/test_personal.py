@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +11,8 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
-from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger import view
+from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Experiment
@@ -59,6 +62,27 @@ def test_each_client_counts_once_with_what_it_said_last(tmp_path: Path) -> None:
         "accuracy_std": pytest.approx(np.std(values)),
         "clients": 3,
     }
+
+
+def test_later_facts_read_only_newer_updates(tmp_path: Path) -> None:
+    def change(statement: str) -> None:
+        with closing(sqlite3.connect(tmp_path / LEDGER)) as db, db:
+            db.execute(statement)
+
+    write(tmp_path)
+    change("INSERT INTO evaluations VALUES (1, 'w', '{}', 10, 0, 1)")
+    with view.opened(tmp_path) as ledger:
+        before = view.facts(ledger)
+    assert before.metrics["personal_accuracy"] == pytest.approx(0.3)
+    # Whoever reads the updates of version 1 again now misses client 1
+    change("UPDATE updates SET metrics = '{}' WHERE version = 1")
+    change("INSERT INTO evaluations VALUES (2, 'w', '{}', 10, 0, 2)")
+    with view.opened(tmp_path) as ledger:
+        now = view.facts(ledger, before)
+        assert now.metrics["personal_accuracy"] == pytest.approx(0.6)
+        assert view.evaluations_since(ledger, before) == {2: (1.0, now.metrics)}
+        # But a late evaluation of an earlier version gets nothing from later ones
+        assert now.own_models.at(ledger, 0).summary == {}
 
 
 def test_a_run_without_own_models_has_none(tmp_path: Path) -> None:

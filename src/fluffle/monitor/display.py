@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TextIO
@@ -19,6 +19,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from fluffle.aggregator.ledger.absent_clients import FAILED
 from fluffle.aggregator.observers import progress
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base import logs
@@ -200,12 +201,14 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
     peak = summary.get("peak_rss_mb")  # only the process that worked on the run has measured it
     kept = summary.get("kept_updates")
     made = [folder / name for name in ("model.keras", "model.safetensors", "model.npz")]
+    absent = summary.get("absent_clients") or []
+    always_failed = {name for one in absent if one["reason"] == FAILED for name in one["clients"]}
     rows = [
         ("status", with_detail(summary)),
         ("versions", str(summary["versions"])),
         ("updates", f"{summary['updates_counted']} counted, {lost}"),
-        *failed_client_rows(summary.get("failed_clients") or []),
-        *_absent_client_rows(summary.get("absent_clients") or []),
+        *failed_client_rows(summary.get("failed_clients") or [], always_failed),
+        *_absent_client_rows([one for one in absent if one["reason"] != FAILED]),
         *(readable(summary["metrics"]) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
         ("warning", decline_warning(summary.get("decline"), folder)),
@@ -240,15 +243,21 @@ def _absent_client_rows(absent: Sequence[Mapping[str, Any]]) -> list[tuple[str, 
     return [("" if at else "never counted", line) for at, line in enumerate(lines)]
 
 
-def failed_client_rows(failed: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
+def failed_client_rows(
+    failed: Sequence[Mapping[str, Any]], never_counted: Container[str] = ()
+) -> list[tuple[str, str]]:
     """Returns rows that name the clients without usable updates, from ``failed_clients`` of a
     summary. The first clients get a row each, with the reason.
     """
+
+    def marked(text: str, client: str) -> str:
+        return f"{text} (never counted)" if client in never_counted else text
+
     lines = [
-        f"client {entry['client']} ({entry['times']} ×): {entry['reason']}"
+        marked(f"client {entry['client']} ({entry['times']} ×): {entry['reason']}", entry["client"])
         for entry in failed[:_EXPLAINED_CLIENTS]
     ]
-    others = [entry["client"] for entry in failed[_EXPLAINED_CLIENTS:]]
+    others = [marked(entry["client"], entry["client"]) for entry in failed[_EXPLAINED_CLIENTS:]]
     if len(others) > _NAMED_CLIENTS:
         others[_NAMED_CLIENTS:] = [f"and {len(others) - _NAMED_CLIENTS} more"]
     if others:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from fluffle.aggregator.ledger import sums
 from fluffle.aggregator.ledger.damage import of_each
 from fluffle.aggregator.ledger.decline import decline_of
-from fluffle.aggregator.ledger.history import TRAIN, history
+from fluffle.aggregator.ledger.history import training_metrics
 from fluffle.aggregator.ledger.personal import personal, with_own_models
 from fluffle.aggregator.ledger.privacy import epsilons, privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -219,7 +219,7 @@ def read_run(folder: Path, label: str) -> RunData:
             epsilon=np.array([0.0, *(value for _, value in spent)] if spent else [], float),
             privacy=privacy_of(ledger),
             confusion=_confusion(folder / CONFUSION, now.version),
-            personal=personal(ledger) or {},
+            personal=personal(ledger, now.own_models) or {},
             turns=_turns(folder / "events.jsonl", now.elapsed_s),
             warning=decline_warning(asdict(decline) if decline else None, folder),
             sites=now.sites,
@@ -242,11 +242,11 @@ def _versions(ledger: LedgerReader) -> Versions:
 
 def _evaluations(ledger: LedgerReader) -> Evaluations:
     stored = {version: json.loads(text) for version, text, *_ in ledger.evaluations()}
-    by_version = with_own_models(ledger, stored)
-    for row in history(ledger):
-        if (version := row["version"]) in by_version:
-            of_training = {name: value for name, value in row.items() if name.startswith(TRAIN)}
-            by_version[version] = of_training | by_version[version]
+    of_training = training_metrics(ledger)
+    by_version = {
+        version: of_training.get(version, {}) | evaluated
+        for version, evaluated in with_own_models(ledger, stored).items()
+    }
     rows = by_version.values()
     metrics = {n: np.array([row.get(n, np.nan) for row in rows], float) for n in columns(rows)}
     of_updates = frozenset(metrics) - {*MEASURES, *columns(stored.values())}
