@@ -13,6 +13,16 @@ from typing import Any
 #: The preview of 0.1.0 stored this key for every strategy. Later releases store this key only for
 #: fedasync, whose rules have not changed.
 _OF_FIRST = "mixing"
+#: Since 0.3.0, a new ledger and a new sweep's plan have this entry. It is never added later, so it
+#: shows which built-in experiments the run has known. Earlier releases ignore it.
+BEGUN = {"defaults_of": "0.3.0"}
+
+
+def began_earlier(record: Mapping[str, Any]) -> bool:
+    """Returns whether a release before 0.3.0 began a run or a sweep. record: the facts in the run's
+    ledger, or the sweep's plan.
+    """
+    return not BEGUN.keys() <= record.keys()
 
 
 def of_earlier(document: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -16,6 +16,8 @@ from fluffle.aggregator.ledger.archive import UPDATES
 from fluffle.aggregator.ledger.weights import WEIGHTS
 from fluffle.schemas import UserError
 
+#: A simulation that starts again moves its stopped run into a subfolder of this folder.
+RECORDED = ".recorded"
 _MODEL = re.compile(r"^model-v(\d+)-e(\d+)-[0-9a-f]+\.msgpack$")
 _DO = (
     "nothing was changed. Restore ledger.sqlite together with its ledger.sqlite-wal and the "

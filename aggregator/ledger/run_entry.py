@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import closing
 from pathlib import Path
 
 from fluffle.aggregator.ledger.database import Database
-from fluffle.aggregator.ledger.leftovers import refuse_newer, refuse_without_run
+from fluffle.aggregator.ledger.leftovers import RECORDED, refuse_newer, refuse_without_run
 from fluffle.aggregator.ledger.privacy import new_secrets
 from fluffle.aggregator.ledger.provenance import check_unchanged
+from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.record import arithmetic
 from fluffle.aggregator.ledger.same_run import as_begun, difference_of
 from fluffle.aggregator.ledger.weights import StaleLeader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.stored import BEGUN, began_earlier
 
 
 class RunEntry(Database):
@@ -26,7 +29,9 @@ class RunEntry(Database):
     def as_begun(self, experiment: Experiment) -> Experiment:
         """Returns the experiment with the defaults that applied when this ledger's run began."""
         stored = self._stored_experiment()
-        return experiment if stored is None else as_begun(experiment, stored)
+        if stored is None:
+            return experiment
+        return as_begun(experiment, stored, began_earlier(self.meta))
 
     def check_continues(self, run: RunContext) -> bool:
         """Check that the folder's run, if there is one, has the same experiment, code and data.
@@ -71,6 +76,8 @@ class RunEntry(Database):
             if stored is None:
                 self._set(clock=clock, run_id=run_id, run_started=run_started, epoch=0)
                 self._set(status="running", created_at=time.time())
+                if not self._repeats_earlier_run():
+                    self._set(**BEGUN)
                 if experiment.privacy is not None:
                     self._set(**new_secrets(experiment, clock, code))
             self._entered = self.meta["epoch"], self.meta["status"]
@@ -118,6 +125,13 @@ class RunEntry(Database):
                 f"{self.folder} contains a run under the {self.meta['clock']} clock: choose "
                 "another --out, or the same --clock"
             )
+
+    def _repeats_earlier_run(self) -> bool:
+        """Returns whether the new run repeats a simulation that an earlier release has begun."""
+        for file in self.folder.glob(f"{RECORDED}/*/{LEDGER}"):
+            with closing(LedgerReader(file.parent)) as stopped:
+                return began_earlier(stopped.meta)
+        return False
 
     def _stored_experiment(self) -> Experiment | None:
         """Returns the run's experiment. Returns None if the folder has no run yet."""

@@ -55,9 +55,10 @@ def difference_of(began: Experiment, given: Experiment) -> str | None:
     return None
 
 
-def as_begun(experiment: Experiment, stored: Experiment) -> Experiment:
+def as_begun(experiment: Experiment, stored: Experiment, is_earlier: bool) -> Experiment:
     """Returns the experiment with the defaults that applied when its run began. A later release may
     have changed these defaults. ``stored``: the experiment in the run's ledger.
+    ``is_earlier``: whether a release before 0.3.0 began the run.
     """
     task = experiment.task
     share = stored.task.validation
@@ -67,7 +68,7 @@ def as_begun(experiment: Experiment, stored: Experiment) -> Experiment:
         part = f"{share:.0%} of the examples" if share else "no examples"
         _log.info(f"this run still uses {part} for validation, as at its start")
         task = task.model_copy(update={"validation": share})
-    table = aggregation_as_begun(experiment, stored)
+    table = aggregation_as_begun(experiment, stored, is_earlier)
     for key, given in experiment.aggregation:
         if (value := getattr(table, key)) != given:
             kept = "deltas" if value is None else value  # only ``averages`` can return to None
@@ -84,7 +85,9 @@ def as_begun(experiment: Experiment, stored: Experiment) -> Experiment:
     return experiment.model_copy(update={"task": task, "aggregation": table})
 
 
-def aggregation_as_begun(experiment: Experiment, stored: Experiment) -> AggregationTable:
+def aggregation_as_begun(
+    experiment: Experiment, stored: Experiment, is_earlier: bool
+) -> AggregationTable:
     """Returns the experiment's ``[aggregation]`` with the defaults with which ``stored`` began."""
     table = experiment.aggregation
     before = stored.aggregation
@@ -98,13 +101,21 @@ def aggregation_as_begun(experiment: Experiment, stored: Experiment) -> Aggregat
         value = getattr(before, key, None)
         if value is not None and getattr(table, key, None) is None:
             table = table.model_copy(update={key: value})
-    # Before 0.3.0, the built-in experiment "mnist" set the staleness, and "seed" averaged deltas.
-    is_mnist = stored.experiment.name == "mnist"
+    if getattr(table, "averages", None) == "deltas" and getattr(before, "averages", None) is None:
+        table = table.model_copy(update={"averages": None})  # the same rule
+    return _as_built_in_earlier(table, stored) if is_earlier else table
+
+
+def _as_built_in_earlier(table: AggregationTable, stored: Experiment) -> AggregationTable:
+    """Before 0.3.0, the built-in experiment "mnist" set the staleness, and "seed" averaged deltas.
+    Returns the table without these changes of their files.
+    """
+    name = stored.experiment.name
+    before = stored.aggregation
     was_polynomial = getattr(before, "staleness", None) == "polynomial"
-    if is_mnist and was_polynomial and "staleness" not in table.model_fields_set:
-        table = table.model_copy(update={"staleness": "polynomial"})
-    averages = getattr(table, "averages", None)
-    is_seed = stored.experiment.name == "seed"
-    if averages and getattr(before, "averages", None) is None and (is_seed or averages == "deltas"):
-        table = table.model_copy(update={"averages": None})
+    if name == "mnist" and was_polynomial and "staleness" not in table.model_fields_set:
+        return table.model_copy(update={"staleness": "polynomial"})
+    was_deltas = getattr(before, "averages", None) is None
+    if name == "seed" and was_deltas and getattr(table, "averages", None):
+        return table.model_copy(update={"averages": None})
     return table

@@ -2,12 +2,16 @@
 
 import json
 import logging
+import shutil
+import sqlite3
 import warnings
+from contextlib import closing
 
 import numpy as np
 import pytest
 
 import fluffle as fl
+from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.same_run import as_begun, difference_of
 from fluffle.aggregator.strategies.stability import instability
 from fluffle.commands.status import of_folder
@@ -15,6 +19,7 @@ from fluffle.config.sources import resolve
 from fluffle.monitor.display import print_summary
 from fluffle.results.report.page import write_report
 from fluffle.schemas import Experiment
+from fluffle.simulation.checkpoints import CHECKPOINT
 from tests.docs import ROOT
 
 SLOW = {"delay": "log_normal", "delay_s": 2.0, "delay_shape": 1.0, "delay_of": "client"}
@@ -191,7 +196,31 @@ def test_runs_of_built_in_experiments_of_earlier_releases_continue(name, earlier
     stored = Experiment.stored(resolve(name, earlier).experiment.model_dump_json())
     given = resolve(name, settings).experiment
     assert difference_of(stored, given) is not None
-    assert difference_of(stored, as_begun(given, stored)) is None
+    assert difference_of(stored, as_begun(given, stored, is_earlier=True)) is None
+
+
+#: A user's experiment with the name of a built-in one.
+SEED = {"experiment.name": "seed", "strategy": "fedavg", "clients": 4, "quorum": 2}
+
+
+def test_an_experiments_name_does_not_excuse_another_rule(tmp_path):
+    simulate(tmp_path / "run", **SEED, versions=2)
+    with pytest.raises(fl.UserError, match=r"aggregation\.averages differs"):
+        simulate(tmp_path / "run", **SEED, versions=3, averages="weights")
+    sweep = {"task": Heights, "versions": 2, "out": tmp_path / "sweep", "progress": False, **SEED}
+    fl.sweep({}, {"weighting": ["uniform"]}, seeds=1, **sweep)
+    with pytest.raises(fl.UserError, match=r"aggregation\.averages differs"):
+        fl.sweep({}, {"weighting": ["uniform"]}, seeds=1, averages="weights", **sweep)
+
+
+def test_a_run_of_an_earlier_release_stays_one_when_it_starts_again(tmp_path):
+    simulate(tmp_path, **SEED, versions=2)
+    with closing(sqlite3.connect(tmp_path / LEDGER)) as db, db:
+        db.execute("DELETE FROM meta WHERE key = 'defaults_of'")
+    for versions in (3, 4):
+        shutil.rmtree(tmp_path / CHECKPOINT, ignore_errors=True)
+        run = simulate(tmp_path, **SEED, versions=versions, averages="weights")
+        assert run.experiment.aggregation.averages is None
 
 
 def test_more_seeds_of_an_earlier_sweep_use_its_strategy(tmp_path):

@@ -26,6 +26,7 @@ from fluffle.config.sources import ExperimentSource, Source, _plain, document_of
 from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.data import VALIDATION
+from fluffle.schemas.stored import BEGUN, began_earlier
 from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting
 from fluffle.sweeps.standings import has_failed
 
@@ -80,6 +81,8 @@ class SweepPlan:
     halving: Halving | None = None
     #: Makes a run from settings, a seed and a name. None if the plan was read from a folder.
     make: Callable[[Settings, int, str], Cell] | None = None
+    #: Whether a release before 0.3.0 began the sweep.
+    is_earlier: bool = False
 
     @property
     def has_names(self) -> bool:
@@ -176,6 +179,7 @@ def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> Sw
                 f"sweep {_described(plan.halving)}. Choose another folder."
             )
         known = stored.cells
+        plan = replace(plan, is_earlier=stored.is_earlier)
     elif folder.is_dir() and any(folder.iterdir()):
         raise UserError(
             f"{folder} is not empty and does not contain a sweep. Choose a new or empty folder."
@@ -201,7 +205,8 @@ def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> Sw
         _check_seeds([*runs.values()], folder)
     halving = {} if plan.halving is None else {"halving": asdict(plan.halving)}
     entries = [_entry(cell) for cell in runs.values()]
-    document = {"clock": plan.clock, "keys": plan.keys, **halving, "runs": entries}
+    begun = {} if plan.is_earlier else BEGUN
+    document = {"clock": plan.clock, "keys": plan.keys, **begun, **halving, "runs": entries}
     replace_file(folder / PLAN, json.dumps(document, indent=1) + "\n", durable=False)
     return plan
 
@@ -223,7 +228,8 @@ def load_plan(folder: Path) -> SweepPlan:
         name = entry.get("name", "")
         cells.append(Cell(entry["folder"], entry["settings"], entry["seed"], resolved, name))
     halving = Halving(**stored["halving"]) if "halving" in stored else None
-    return SweepPlan(tuple(cells), stored["clock"], tuple(stored["keys"]), halving)
+    keys = tuple(stored["keys"])
+    return SweepPlan(tuple(cells), stored["clock"], keys, halving, is_earlier=began_earlier(stored))
 
 
 def is_sweep(folder: Path) -> bool:
@@ -315,7 +321,7 @@ def _as_begun(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan
 
     def as_begun(cell: Cell) -> Cell:
         experiment = cell.resolved.experiment
-        table = aggregation_as_begun(experiment, began)
+        table = aggregation_as_begun(experiment, began, plan.is_earlier)
         experiment = experiment.model_copy(update={"aggregation": table})
         return replace(cell, resolved=replace(cell.resolved, experiment=experiment))
 
@@ -331,8 +337,9 @@ def _with_earlier_defaults(
     planned = {cell.folder: cell for cell in plan.cells}
     for cell in known:
         given = (planned.get(cell.folder) or _made_again(cell, plan, folder)).resolved.experiment
-        if aggregation_as_begun(given, cell.resolved.experiment) != given.aggregation:
-            return cell.resolved.experiment
+        began = cell.resolved.experiment
+        if aggregation_as_begun(given, began, plan.is_earlier) != given.aggregation:
+            return began
     return None
 
 
