@@ -30,30 +30,17 @@ class OwnModels:
     #: The spread of these values over clients. It is empty if nothing is measured.
     summary: Metrics = field(default_factory=dict)
 
-    def at(self, ledger: LedgerReader, version: int) -> OwnModels:
-        """Returns the same for another version. For a later one, reads only the updates between."""
-        experiment = ledger.experiment
-        are_measured = experiment.keeps_models or experiment.evaluation.by_client
-        if version == self.version or not are_measured:
-            return self
-        start = self if self.version < version else UNTOLD
-        newest = {name: dict(start.newest.get(name, {})) for name in MEASURES}
-        for client, text in ledger.query(
-            "SELECT client, metrics FROM updates WHERE disposition = 'counted' AND turn > 0"
-            " AND version > ? AND version <= ? AND instr(metrics, ?) ORDER BY version, position",
-            start.version,
-            version,
-            f'"{PERSONAL}',
-        ):
-            metrics = json.loads(text)
-            for name, by_client in newest.items():
-                if PERSONAL + name in metrics:
-                    by_client[client] = metrics[PERSONAL + name]
-        return OwnModels(version, newest, _summary(newest))
-
 
 #: What is known before the first version.
 UNTOLD = OwnModels()
+
+
+def own_models_at(ledger: LedgerReader, version: int, known: OwnModels = UNTOLD) -> OwnModels:
+    """Returns the clients' own models at a version.
+
+    known: an earlier result. Unless it is of a later version, only newer updates are read.
+    """
+    return _continued(ledger, version, known) if _are_measured(ledger) else UNTOLD
 
 
 def personal(ledger: LedgerReader, known: OwnModels = UNTOLD) -> Metrics | None:
@@ -61,24 +48,26 @@ def personal(ledger: LedgerReader, known: OwnModels = UNTOLD) -> Metrics | None:
     and standard deviation, and the number of ``clients``.
 
     Returns None if the run has not measured such models. Clients without a counted update are left
-    out. known: where the reading continues.
+    out. known: as in ``own_models_at``.
     """
-    return known.at(ledger, ledger.latest_version()).summary or None
+    return own_models_at(ledger, ledger.latest_version(), known).summary or None
 
 
 def with_own_models(
     ledger: LedgerReader, evaluations: Mapping[int, Metrics], known: OwnModels = UNTOLD
 ) -> dict[int, Metrics]:
     """Returns these evaluations of versions with the metrics of the clients' own models, whose
-    names begin with ``personal_``. known: where the reading continues.
+    names begin with ``personal_``. known: as in ``own_models_at``.
 
     With ``weights.keep``, the global model has untrained parts, and nobody uses it. Then the own
     models are the result: they give ``accuracy``, ``loss`` and ``client_…``, and the global model's
     metrics get the prefix ``global_``.
     """
+    if not _are_measured(ledger):
+        return dict(evaluations)
     summaries = {}
     for version in sorted(evaluations):
-        known = known.at(ledger, version)
+        known = _continued(ledger, version, known)
         summaries[version] = known.summary
     if not any(summaries.values()):
         return dict(evaluations)
@@ -101,6 +90,30 @@ def _in_place_of(metrics: Metrics, own: Metrics) -> Metrics:
     by_client = {CLIENT + name: value for name, value in own.items() if name != "clients"}
     of_global = {GLOBAL + name: value for name, value in metrics.items()}
     return _beside(means | by_client | of_global, own)
+
+
+def _are_measured(ledger: LedgerReader) -> bool:
+    experiment = ledger.experiment
+    return bool(experiment.keeps_models or experiment.evaluation.by_client)
+
+
+def _continued(ledger: LedgerReader, version: int, known: OwnModels) -> OwnModels:
+    if version == known.version:
+        return known
+    start = known if known.version < version else UNTOLD
+    newest = {name: dict(start.newest.get(name, {})) for name in MEASURES}
+    for client, text in ledger.query(
+        "SELECT client, metrics FROM updates WHERE disposition = 'counted' AND turn > 0"
+        " AND version > ? AND version <= ? AND instr(metrics, ?) ORDER BY version, position",
+        start.version,
+        version,
+        f'"{PERSONAL}',
+    ):
+        metrics = json.loads(text)
+        for name, by_client in newest.items():
+            if PERSONAL + name in metrics:
+                by_client[client] = metrics[PERSONAL + name]
+    return OwnModels(version, newest, _summary(newest))
 
 
 def _summary(newest: Mapping[str, Metrics]) -> Metrics:

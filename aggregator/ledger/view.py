@@ -18,7 +18,7 @@ from typing import Any, Literal
 
 from fluffle.aggregator.ledger import sums
 from fluffle.aggregator.ledger.damage import blamed
-from fluffle.aggregator.ledger.personal import UNTOLD, OwnModels, with_own_models
+from fluffle.aggregator.ledger.personal import UNTOLD, OwnModels, own_models_at, with_own_models
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.seal import is_sealed
 from fluffle.aggregator.ledger.sites import Site, sites
@@ -190,7 +190,7 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
     evaluated_version, metrics = sums.newest_evaluation(ledger)
     own_models = before.own_models if before else UNTOLD
     if evaluated_version is not None:
-        own_models = own_models.at(ledger, evaluated_version)
+        own_models = own_models_at(ledger, evaluated_version, own_models)
         merged = with_own_models(ledger, {evaluated_version: metrics}, own_models)
         metrics = merged[evaluated_version]
     return Facts(

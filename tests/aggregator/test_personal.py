@@ -12,6 +12,7 @@ import pytest
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger import view
+from fluffle.aggregator.ledger.personal import own_models_at
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
@@ -82,7 +83,7 @@ def test_later_facts_read_only_newer_updates(tmp_path: Path) -> None:
         assert now.metrics["personal_accuracy"] == pytest.approx(0.6)
         assert view.evaluations_since(ledger, before) == {2: (1.0, now.metrics)}
         # But a late evaluation of an earlier version gets nothing from later ones
-        assert now.own_models.at(ledger, 0).summary == {}
+        assert own_models_at(ledger, 0, now.own_models).summary == {}
 
 
 def test_a_run_without_own_models_has_none(tmp_path: Path) -> None:

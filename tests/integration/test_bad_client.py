@@ -93,7 +93,8 @@ def test_rounds_average_the_other_clients_and_the_summary_names_the_bad_one(
     assert CAUSES[flaw] in failed["reason"]
     screen = io.StringIO()
     print_summary(Console(file=screen, width=200), finished.summary, finished.folder)
-    assert f"client {bad} (4 ×): " in screen.getvalue()
+    (line,) = [line for line in screen.getvalue().splitlines() if "never counted" in line]
+    assert f"client {bad} (4 ×, never counted): " in line
     assert f"failed clients {bad}" in repr(finished)
     assert of_folder(finished.folder)["failed_clients"] == [failed]
 
