@@ -13,6 +13,7 @@ import pytest
 import fluffle as fl
 from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.same_run import as_begun, difference_of
+from fluffle.aggregator.ledger.seal import SEAL
 from fluffle.aggregator.strategies.stability import instability
 from fluffle.commands.status import of_folder
 from fluffle.config.sources import resolve
@@ -211,10 +212,16 @@ def test_an_experiments_name_does_not_excuse_another_rule(tmp_path):
     fl.sweep({}, {"weighting": ["uniform"]}, seeds=1, **sweep)
     with pytest.raises(fl.UserError, match=r"aggregation\.averages differs"):
         fl.sweep({}, {"weighting": ["uniform"]}, seeds=1, averages="weights", **sweep)
+    # A sweep of an earlier release continues, also a second time
+    plan = tmp_path / "sweep" / "sweep.json"
+    plan.write_text(plan.read_text().replace('"defaults_of": "0.3.0",', ""))
+    for _ in range(2):
+        fl.sweep({}, {"weighting": ["uniform"]}, seeds=1, averages="weights", **sweep)
 
 
 def test_a_run_of_an_earlier_release_stays_one_when_it_starts_again(tmp_path):
     simulate(tmp_path, **SEED, versions=2)
+    (tmp_path / SEAL).unlink()
     with closing(sqlite3.connect(tmp_path / LEDGER)) as db, db:
         db.execute("DELETE FROM meta WHERE key = 'defaults_of'")
     for versions in (3, 4):
