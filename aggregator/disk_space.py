@@ -31,14 +31,16 @@ def room_for_updates(
     size = kept_bytes // kept if kept else _HEAD_BYTES + tensors
     updates = max(0, stop.versions * experiment.quorum - kept)
     free = shutil.disk_usage(folder).free
+    is_short = updates * size > free
+    room = f"Only {human_bytes(free)}" if is_short else human_bytes(free)
     line = (
         f"aggregation.keep_updates archives up to {human_bytes(updates * size)}: {updates} "
-        f"updates of {human_bytes(size)}. Only {human_bytes(free)} are free in {folder}"
+        f"updates of {human_bytes(size)}. {room} are free in {folder}"
     )
     ends_sooner = any(
         limit is not None for limit in (stop.target_accuracy, stop.patience, stop.max_minutes)
     )
-    if updates * size > free and not ends_sooner:
+    if is_short and not ends_sooner:
         raise UserError(
             f"{line}. Free some space, choose another --out, reduce experiment.versions, or set "
             "aggregation.keep_updates = false."

@@ -86,7 +86,7 @@ def run(
     """
     from fluffle.aggregator.run_context import RunContext
     from fluffle.base.tracebacks import noting_failures
-    from fluffle.monitor.decline import decline_warning
+    from fluffle.monitor.decline import decline_in, decline_warning
     from fluffle.monitor.display import Display
 
     warn_of_missing()
@@ -131,7 +131,7 @@ def run(
         raise Stopped(made)
     if summary["status"] == "failed":
         raise UserError(f"The run failed: {summary['detail']}") from failures.first
-    if warning := decline_warning(summary.get("decline"), made.folder):
+    if warning := decline_warning(decline_in(summary), made.folder):
         with logs.as_python_warnings():
             _log.warning("%s", warning)
     return made

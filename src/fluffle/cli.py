@@ -55,13 +55,15 @@ def _main() -> None:
 def _end(error: UserError) -> NoReturn:
     import traceback
 
-    from fluffle.base.errors import own_traceback
+    from fluffle.base.errors import origin_of, own_traceback
     from fluffle.base.logs import last_line
+    from fluffle.base.own_frames import own_frames
 
-    frames = own_traceback(error) or ""
+    origin = origin_of(error)
+    frames = own_frames(origin) if origin else []
     if frames and os.environ.get("FLUFFLE_LOG_LEVEL") == "debug":
         print(last_line("".join(traceback.format_exception(error)).rstrip()), file=sys.stderr)
-    elif frames.count("  File ") > 1:  # the error's line already names a single place
-        print(last_line(frames), file=sys.stderr)
+    elif len(frames) > 1:  # the error's line already names a single place
+        print(last_line(own_traceback(error) or ""), file=sys.stderr)
     print(last_line(str(error)), file=sys.stderr)
     sys.exit(error.exit_code)

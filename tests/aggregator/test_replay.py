@@ -231,6 +231,7 @@ def test_the_disk_it_takes_is_said_beforehand(tmp_path: Path, said: list[str]) -
     federation.answer(1)
     (line,) = [line for line in said if "aggregation.keep_updates archives up to 2" in line]
     assert "18 updates of 1.2" in line
+    assert "Only" not in line
 
 
 DISK_FULL = """
@@ -275,7 +276,7 @@ def test_a_disk_that_is_full_in_the_middle_is_one_line_and_loses_nothing(tmp_pat
 def test_a_disk_without_the_room_is_refused_before_anything_is_trained(tmp_path: Path) -> None:
     # Given a run that would keep more than any disk has
     federation = Federation(tmp_path, experiment={"versions": 2**50})
-    with pytest.raises(UserError, match=r"are free in .* Free some space"):
+    with pytest.raises(UserError, match=r"Only .* are free in .* Free some space"):
         federation.answer(1)
     assert Ledger(tmp_path).latest_version() == -1
     federation.die()

@@ -78,16 +78,9 @@ class ByClient:
         measure: a function that returns the metrics on a group of test examples, or no metrics if
         the group is too small.
         """
-        measured = [measure(group) for group in self.groups]
-        weights = self.weights[:, [bool(metrics) for metrics in measured]]
-        weights = weights[weights.sum(axis=1) > 0]
-        weights = weights / weights.sum(axis=1, keepdims=True)
-        measured = [metrics for metrics in measured if metrics]
         found: dict[str, float] = {}
-        for name in MEASURES:
-            if measured and all(name in metrics for metrics in measured):
-                values = weights @ np.array([metrics[name] for metrics in measured])
-                found |= spread(name, values, CLIENT)
+        for name, values in _weighted(self.groups, self.weights, measure).items():
+            found |= spread(name, values, CLIENT)
         return found
 
 
@@ -110,14 +103,28 @@ def of_own_model(
     used = [(group, float(weight)) for group, weight in zip(groups, weights, strict=True) if weight]
     if not exact:
         used = [(_sample(used, np.random.default_rng([task.seed, _STREAM, client])), 1.0)]
-    measured = [(metrics, weight) for group, weight in used if (metrics := measure(group))]
-    shares = [weight for _, weight in measured]
-    means = {}
-    for name in MEASURES:
-        if measured and all(name in metrics for metrics, _ in measured):
-            values = [metrics[name] for metrics, _ in measured]
-            means[PERSONAL + name] = float(np.average(values, weights=shares))
-    return means
+    shares = np.array([[weight for _, weight in used]])
+    means = _weighted([group for group, _ in used], shares, measure)
+    return {PERSONAL + name: float(values[0]) for name, values in means.items()}
+
+
+def _weighted(
+    groups: list[Indices], weights: NDArray[np.float64], measure: Measure
+) -> dict[str, NDArray[np.float64]]:
+    """Returns each measure's weighted mean over the groups, for each client that can be measured.
+
+    weights: shape (clients, groups).
+    """
+    measured = [measure(group) for group in groups]
+    weights = weights[:, [bool(metrics) for metrics in measured]]
+    weights = weights[weights.sum(axis=1) > 0]
+    weights = weights / weights.sum(axis=1, keepdims=True)
+    measured = [metrics for metrics in measured if metrics]
+    return {
+        name: weights @ np.array([metrics[name] for metrics in measured])
+        for name in MEASURES
+        if measured and all(name in metrics for metrics in measured)
+    }
 
 
 def _sample(groups: list[tuple[Indices, float]], rng: np.random.Generator) -> Indices:

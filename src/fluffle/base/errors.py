@@ -114,7 +114,7 @@ def own_traceback(error: BaseException) -> str | None:
     if origin is None:
         return None
     lines = ["An error in your code:"]
-    for line in own_frames(origin):
+    for line in "".join(own_frames(origin)).splitlines():
         indent = len(line) - len(line.lstrip(" "))
         lines.append(" " * indent + printable(line, 300))
     return "\n".join([*lines, describe(origin, 500)])

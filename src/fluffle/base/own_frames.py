@@ -16,16 +16,16 @@ _NOT_OWN = ("site-packages", "dist-packages", "<frozen ", "__autograph_generated
 
 
 def own_frames(error: BaseException) -> list[str]:
-    """Returns the lines of the error's traceback that show the user's code."""
+    """Returns a text for each frame of the error's traceback that shows the user's code."""
     if kept := error.__dict__.get(_KEPT):
         return list(kept)
     own = [step for step in traceback.walk_tb(error.__traceback__) if _is_own(step[0])]
-    return "".join(traceback.StackSummary.extract(iter(own[-_MOST_FRAMES:])).format()).splitlines()
+    return traceback.StackSummary.extract(iter(own[-_MOST_FRAMES:])).format()
 
 
-def keep_own_frames(error: BaseException, lines: list[str]) -> None:
-    """Give an error from another process the lines that ``own_frames`` has returned there."""
-    error.__dict__[_KEPT] = lines
+def keep_own_frames(error: BaseException, frames: list[str]) -> None:
+    """Give an error from another process the frames that ``own_frames`` has returned there."""
+    error.__dict__[_KEPT] = frames
 
 
 def _is_own(frame: FrameType) -> bool:

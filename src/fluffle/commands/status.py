@@ -100,7 +100,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         "metrics": now.of_model,
         "trained_on": trained_on(folder),
         "best_version": best[0] if best else None,
-        "warning": decline_warning(asdict(decline) if decline else None, folder),
+        "warning": decline_warning(decline, folder),
         "folder_bytes": sum(_sizes_in(folder)),
         "free_bytes": free,
         "sites": [asdict(site) for site in now.sites],

@@ -10,11 +10,16 @@ from fluffle.aggregator.ledger.decline import Decline
 from fluffle.base.invocation import to_paste
 
 
-def decline_warning(decline: Mapping[str, Any] | None, folder: Path) -> str | None:
-    """Returns the warning for the entry ``decline`` of a summary; None if there is no decline."""
+def decline_in(summary: Mapping[str, Any]) -> Decline | None:
+    """Returns the decline that a run's summary names; None if there is none."""
+    return Decline(**summary["decline"]) if summary.get("decline") else None
+
+
+def decline_warning(decline: Decline | None, folder: Path) -> str | None:
+    """Returns the warning for a decline; None if there is no decline."""
     if decline is None:
         return None
-    return f"{Decline(**decline)} The best model: {best_model(folder)}"
+    return f"{decline} The best model: {best_model(folder)}"
 
 
 def best_model(folder: Path) -> str:

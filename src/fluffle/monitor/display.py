@@ -27,7 +27,7 @@ from fluffle.base.debugger import before_breakpoints
 from fluffle.base.invocation import to_paste
 from fluffle.base.sizes import MB, human_bytes
 from fluffle.base.terminal import ALIKE
-from fluffle.monitor.decline import decline_warning
+from fluffle.monitor.decline import decline_in, decline_warning
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import CLIENT, GLOBAL, PERSONAL
@@ -211,7 +211,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         *_absent_client_rows([one for one in absent if one["reason"] != FAILED]),
         *(readable(summary["metrics"]) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
-        ("warning", decline_warning(summary.get("decline"), folder)),
+        ("warning", decline_warning(decline_in(summary), folder)),
         ("by client", _by_client(summary["by_client"]) if summary.get("by_client") else None),
         ("time", f"{_duration(summary['wall_s'])}, {summary['updates_per_s'] or '–'} updates/s"),
         ("virtual time", _duration(summary["virtual_s"]) if summary["virtual_s"] else None),
@@ -250,14 +250,12 @@ def failed_client_rows(
     summary. The first clients get a row each, with the reason.
     """
 
-    def marked(text: str, client: str) -> str:
-        return f"{text} (never counted)" if client in never_counted else text
+    def named(entry: Mapping[str, Any]) -> str:
+        mark = ", never counted" if entry["client"] in never_counted else ""
+        return f"{entry['client']} ({entry['times']} ×{mark})"
 
-    lines = [
-        marked(f"client {entry['client']} ({entry['times']} ×): {entry['reason']}", entry["client"])
-        for entry in failed[:_EXPLAINED_CLIENTS]
-    ]
-    others = [marked(entry["client"], entry["client"]) for entry in failed[_EXPLAINED_CLIENTS:]]
+    lines = [f"client {named(entry)}: {entry['reason']}" for entry in failed[:_EXPLAINED_CLIENTS]]
+    others = [named(entry) for entry in failed[_EXPLAINED_CLIENTS:]]
     if len(others) > _NAMED_CLIENTS:
         others[_NAMED_CLIENTS:] = [f"and {len(others) - _NAMED_CLIENTS} more"]
     if others:

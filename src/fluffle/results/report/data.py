@@ -7,7 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -200,7 +200,6 @@ def read_run(folder: Path, label: str) -> RunData:
         if now.version < 0:
             raise UserError(f"{folder} has nothing to report yet: the run has no version")
         spent = _epsilons(ledger)
-        decline = decline_of(ledger)
         return RunData(
             folder=folder,
             label=label,
@@ -221,7 +220,7 @@ def read_run(folder: Path, label: str) -> RunData:
             confusion=_confusion(folder / CONFUSION, now.version),
             personal=personal(ledger, now.own_models) or {},
             turns=_turns(folder / "events.jsonl", now.elapsed_s),
-            warning=decline_warning(asdict(decline) if decline else None, folder),
+            warning=decline_warning(decline_of(ledger), folder),
             sites=now.sites,
             site_results={s.name: ledger.site_results(s.name, now.version) for s in now.sites},
         )
