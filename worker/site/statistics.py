@@ -227,10 +227,11 @@ def _described(values: _Values, left_out: int, least: int, told: _Told) -> Colum
     has_value = counts > 0
     count = int(has_value.sum())
     lacking = len(counts) - count
-    if count < least:
-        return Column(name=values.name, is_target=values.is_target)
     missing = lacking + left_out
     hides_count = _is_near(count, told.count, least) or _is_near(lacking, told.lacking, least)
+    # A mean without its count is pooled as if all examples had a value.
+    if count < least or (hides_count and lacking >= least):
+        return Column(name=values.name, is_target=values.is_target)
     hides_missing = (
         hides_count
         or _is_near(left_out, told.left_out, least)

@@ -201,6 +201,7 @@ def test_a_few_changed_missing_values_do_not_follow_from_an_earlier_answer() -> 
     for now, (count, missing) in expected.items():
         column = counts(*now, first).columns[0]
         assert (column.count, column.missing) == (count, missing), now
+        assert (column.mean is None) == (count is None), now
 
 
 def test_an_earlier_answer_counts_whatever_its_columns_were() -> None:
