@@ -11,85 +11,20 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
-from typing import Any, NamedTuple
-
-import numpy as np
 
 from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.global_generators import (
+    has_torch,
+    libraries_used_since,
+    positions,
+    seeded,
+)
 from fluffle.worker.tasks.shared_model import ONE_AT_A_TIME, kept_by, using_model_of
 from fluffle.worker.tasks.warn_once import WarnOnce
 
 #: Libraries that add noise during a training. With a known seed, the noise could be removed.
 _NOISY_LIBRARIES = ("opacus", "tensorflow_privacy")
 _KERAS = "Keras"
-
-
-class _Generator(NamedTuple):
-    """A library's global generator."""
-
-    library: str
-    state: Callable[[], Any]
-    restore: Callable[[Any], object]
-    seed: Callable[[int], object]
-    #: Converts a state to a value that can be compared.
-    comparable: Callable[[Any], object]
-
-
-def _of_torch(module: Any, seed: Callable[[int], object]) -> _Generator:
-    """module: ``torch``, or its module for a kind of device."""
-    return _Generator(
-        "PyTorch",
-        module.get_rng_state,
-        module.set_rng_state,
-        seed,
-        lambda state: state.numpy().tobytes(),
-    )
-
-
-_PYTHON = _Generator("Python", random.getstate, random.setstate, random.seed, tuple)
-_NUMPY = _Generator(
-    "NumPy",
-    np.random.get_state,
-    np.random.set_state,
-    np.random.seed,
-    lambda state: (state[1].tobytes(), state[2:]) if isinstance(state, tuple) else repr(state),
-)
-
-
-def _generators() -> dict[str, _Generator]:
-    """Returns the generators that this process has now, by a name."""
-    found = {"python": _PYTHON, "numpy": _NUMPY}
-    torch = sys.modules.get("torch")
-    if torch is None or not hasattr(torch, "mps"):  # another thread may still import PyTorch
-        return found
-    found["torch"] = _of_torch(torch, _torch_seeder(torch))
-    if torch.cuda.is_initialized():
-        found["cuda"] = _of_torch(torch.cuda, lambda seed: None)  # "torch" seeds it
-    if torch.backends.mps.is_available():
-        found["mps"] = _of_torch(torch.mps, torch.mps.manual_seed)
-    return found
-
-
-@cache
-def _torch_seeder(torch: Any) -> Any:
-    """``manual_seed`` seeds all devices, also those that start later. But it is slow."""
-    kinds = (getattr(torch, name, None) for name in ("cuda", "xpu", "accelerator"))
-    has_card = any(kind is not None and kind.is_available() for kind in kinds)
-    return torch.manual_seed if has_card else torch.default_generator.manual_seed
-
-
-def _positions() -> dict[str, object]:
-    return {name: one.comparable(one.state()) for name, one in _generators().items()}
-
-
-def _libraries_used_since(before: dict[str, object]) -> set[str]:
-    """A generator that did not exist before counts as used."""
-    return {
-        one.library
-        for name, one in _generators().items()
-        if one.comparable(one.state()) != before.get(name)
-    }
 
 
 def has_noisy_library() -> bool:
@@ -163,40 +98,34 @@ class Seeding:
 
     @contextmanager
     def _seeded(self, method: str, seed: int) -> Iterator[None]:
-        """The generators get their states back, so that the seed decides no later numbers."""
-        generators = _generators()
-        states = [(generator, generator.state()) for generator in generators.values()]
         used = set(self._used.get(method, ()))
         is_known = bool(used)  # such a method stays seeded, whatever this call draws
+        had_torch = has_torch()
         Seeding._changes += 1
         try:
-            if _uses_keras(self._task):
-                _seed_keras(self._task, seed)
-                used.add(_KERAS)
-            # Python and NumPy have the same algorithm, and must not give the same numbers.
-            for number, (generator, _) in enumerate(states):
-                generator.seed((seed + number) % 2**32)
-            before = {} if is_known else _positions()
-            yield
-            if method == "train" and "torch" in _generators().keys() - generators.keys():
-                self._warn(
-                    "train() has imported PyTorch, too late for a seed, so this run may not "
-                    "repeat exactly. Import PyTorch at the top of the task's file."
-                )
-            if not is_known:
-                self._used[method] = used | _libraries_used_since(before)
+            with seeded(seed):
+                if _uses_keras(self._task):
+                    _seed_keras(self._task, seed)
+                    used.add(_KERAS)
+                before = {} if is_known else positions()
+                yield
+                if not is_known:
+                    self._used[method] = used | libraries_used_since(before)
         finally:
-            for generator, state in states:
-                generator.restore(state)
             Seeding._changes += 1
+        if method == "train" and has_torch() and not had_torch:
+            self._warn(
+                "train() has imported PyTorch, too late for a seed, so this run may not repeat "
+                "exactly. Import PyTorch at the top of the task's file."
+            )
 
     @contextmanager
     def _watched(self, method: str) -> Iterator[None]:
         """Notices if a method draws although its first call did not."""
         changes = Seeding._changes
-        before = _positions()
+        before = positions()
         yield
-        used = _libraries_used_since(before)
+        used = libraries_used_since(before)
         if used and changes == Seeding._changes and changes % 2 == 0:
             self._used[method] = used
             self._warn(

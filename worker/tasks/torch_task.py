@@ -21,9 +21,9 @@ from fluffle.base.errors import describe
 from fluffle.schemas import UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import Nested, Tensor
+from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch_data import Part, clients_of, owners_as_in, part_of
-from fluffle.worker.tasks.torch_seed import seeded
 
 if TYPE_CHECKING:
     from torch import nn
@@ -56,6 +56,8 @@ class TorchTask(Task):
         while the data are read. Raises: UserError if PyTorch is not installed.
         """
         check_torch()
+        import torch  # noqa: F401  # so that its generator gets the seed
+
         with seeded(seed):
             return super().of(table, partition, seed)
 

@@ -6,7 +6,8 @@ import copy
 import math
 import random
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -18,6 +19,8 @@ from torch import nn  # noqa: E402
 import fluffle as fl  # noqa: E402
 from fluffle.schemas.tensors import FROZEN, not_finite, tensors_sha256  # noqa: E402
 from fluffle.worker.engines.registry import TORCH, make_trainer  # noqa: E402
+from fluffle.worker.engines.torch.batches import Batches  # noqa: E402
+from fluffle.worker.engines.torch.weights import Weights  # noqa: E402
 from fluffle.worker.training.interface import Job  # noqa: E402
 from fluffle.worker.training.interrupt import TrainingStopped  # noqa: E402
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402
@@ -277,11 +280,13 @@ def test_dropout_and_augmentation_repeat_in_any_number_of_threads() -> None:
         return tensors_sha256(trainer.train(trainer.initial(), Job("0", turn)).tensors)
 
     state = torch.get_rng_state()
+    np.random.seed(1)
     with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(4) as four:
         alone = [*one.map(train, range(4))]
         assert [*four.map(train, range(4))] == alone
     assert len(set(alone)) == 4
     assert torch.equal(torch.get_rng_state(), state)
+    assert np.random.rand() == np.random.RandomState(1).rand()
 
 
 def test_an_own_algorithm_gets_the_module_and_tensors() -> None:
@@ -317,3 +322,64 @@ def test_a_model_may_squeeze_a_last_batch_of_one_example() -> None:
     trainers = [trainer_for(one, batch_size=11) for one in (model, nn.Sequential(model, Squeeze()))]
     usual, squeezed = (one.train(one.initial(), JOB).metrics for one in trainers)
     assert squeezed == usual
+
+
+class Remembering(nn.Module):
+    """Keeps a hidden state and a growing cache in plain attributes, and changes its inputs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.shift = nn.Parameter(torch.zeros(1))
+        self.dense = nn.Linear(36, 4)
+        self.length = 1
+        self.register_buffer("cache", torch.ones(1), persistent=False)
+
+    def forward(self, x: Any) -> Any:
+        x += self.shift
+        self.length += 1
+        self.cache = torch.cat([self.cache, torch.ones(1)])
+        assert len(self.cache) == self.length
+        outputs = self.dense(x.flatten(1)) + getattr(self, "hidden", 0)
+        self.hidden = outputs.detach().mean(0)
+        return outputs
+
+
+def test_a_turn_finds_nothing_of_the_turn_before_it() -> None:
+    model = Remembering()
+    trainer = trainer_for(model)
+    trainer.train(trainer.initial(), Job("0", 1))
+    tensors = trainer.train(trainer.initial(), JOB).tensors
+    plain_turn(trainer, model, plain(model))
+    assert_same(trainer, tensors, model)
+
+
+class Pair(NamedTuple):
+    pictures: Any
+    name: str
+
+
+@dataclass(frozen=True)
+class Record:
+    pair: Pair
+    packed: Any
+
+
+def test_each_tensor_of_an_own_kind_of_batch_reaches_the_device() -> None:
+    def collate(items: list[Any]) -> Any:
+        x, y = torch.utils.data.default_collate(items)
+        return Record(Pair(x, "text"), nn.utils.rnn.pack_sequence([*x.flatten(1)])), y
+
+    def step(model: Any, batch: Any) -> Any:
+        return nn.functional.cross_entropy(model(batch[0].pair.pictures), batch[1])
+
+    trainer = trainer_of(fl.torch_task(cnn, Noisy(), Noisy(), collate=collate, step=step))
+    x = Batches(trainer.task, "dataset", torch.device("meta"), cnn()).take(np.arange(3)).x
+    assert x.pair.pictures.is_meta
+    assert x.pair.name == "text"
+    assert x.packed.data.is_meta
+    assert x.packed.batch_sizes.is_cpu  # as PyTorch requires
+
+
+def test_float64_on_mps_is_refused_by_name() -> None:
+    with pytest.raises(fl.UserError, match=r"0\.weight has the dtype float64"):
+        Weights(cnn().double(), None, torch.device("mps"))

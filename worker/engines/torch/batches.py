@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 from collections.abc import Callable, Iterator, Mapping
-from operator import itemgetter
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -86,9 +88,8 @@ class Batches:
         batches_at_once = max(1, _AT_ONCE_BYTES // (size * self._example_bytes))
         for chosen in _pieces(indices, batches_at_once * size):
             x, y, *_ = self.take(chosen)
-            for start in range(0, len(chosen), size):
-                part = itemgetter(slice(start, start + size))
-                yield min(size, len(chosen) - start), TorchBatch(_each(part, x), _each(part, y))
+            sizes = map(len, _pieces(chosen, size))
+            yield from zip(sizes, map(TorchBatch, _cut(x, size), _cut(y, size)), strict=True)
 
     def take(self, indices: Indices) -> TorchBatch:
         """Returns the examples with these indices as a batch."""
@@ -98,7 +99,26 @@ class Batches:
             form = Form()
         else:
             x, y, form = _split(self._task.collate(_read(self._items, indices.tolist())))
-        return TorchBatch(_each(self._input, x), _each(self._target, y), form=form)
+        return TorchBatch(self._moved(self._input, x), self._moved(self._target, y), form=form)
+
+    def _moved(self, convert: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
+        """Converts each tensor in a value, and so moves it to the device. An object with a method
+        ``to``, such as a graph, moves itself. Other things, such as texts, stay as they are.
+        """
+        if isinstance(value, torch.Tensor):
+            return convert(value)
+        moved = partial(self._moved, convert)
+        if isinstance(value, Mapping):
+            return {key: moved(one) for key, one in value.items()}
+        if callable(getattr(value, "to", None)):
+            return value.to(self._device)
+        if isinstance(value, list | tuple):
+            return getattr(value, "_make", type(value))(map(moved, value))
+        if dataclasses.is_dataclass(value):
+            value = copy.copy(value)
+            for field in dataclasses.fields(value):  # it may be frozen
+                object.__setattr__(value, field.name, moved(getattr(value, field.name)))
+        return value
 
     def _input(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.to(self._device, self._dtype if tensor.is_floating_point() else None)
@@ -136,12 +156,12 @@ def _split(batch: Any) -> tuple[Nested, Nested, Form]:
     return batch[0] if len(batch) == 2 else tuple(batch[:-1]), batch[-1], form
 
 
-def _each(convert: Callable[[torch.Tensor], Any], value: Any) -> Any:
-    """Converts each tensor in a value. Other things, such as texts, stay as they are."""
+def _cut(value: Nested, size: int) -> Any:
+    """Returns tensors in batches of this size. A model may change a batch in place."""
     if isinstance(value, torch.Tensor):
-        return convert(value)
+        return value.unsafe_split(size)  # with ``split``, autograd would tie the batches together
+    parts = value.values() if isinstance(value, Mapping) else value
+    batches = zip(*(_cut(part, size) for part in parts), strict=True)
     if isinstance(value, Mapping):
-        return {key: _each(convert, one) for key, one in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(_each(convert, one) for one in value)
-    return value
+        return (dict(zip(value, batch, strict=True)) for batch in batches)
+    return map(type(value), batches)

@@ -19,9 +19,9 @@ from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.weights import new_model
+from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.structure import is_structured, named_leaves
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch_seed import seeded
 from fluffle.worker.tasks.torch_task import part_read
 
 #: The size of the tried batch. With 2 examples, a wrong axis could pass as 2 classes.

@@ -6,14 +6,16 @@ import copy
 import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import TorchBatch
+from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.tasks.torch_task import Measure, TorchTask
 
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -25,6 +27,16 @@ _THRESHOLDS = {
     nn.functional.binary_cross_entropy: 0.5,
 }
 _OF_CLASSES = (nn.CrossEntropyLoss, nn.functional.cross_entropy, nn.NLLLoss, nn.functional.nll_loss)
+
+
+class _Hits(NamedTuple):
+    """Which predictions of a batch are right. Its mean is computed only when it is read."""
+
+    right: torch.Tensor
+
+    def __float__(self) -> float:
+        right = view_of(self.right)
+        return float(np.count_nonzero(right) / right.size)
 
 
 class Objective:
@@ -59,6 +71,8 @@ class Objective:
         x = self._task.preprocess(batch.x)
         if not self.has_step:
             outputs = _called(self._model, x)
+            if isinstance(outputs, torch.Tensor):
+                return outputs
             return getattr(outputs, "logits", outputs)  # as in transformers
         stepped = self._task.step(self._model, batch.as_given(x))
         if isinstance(stepped, tuple) and len(stepped) == 2:
@@ -108,13 +122,13 @@ class Objective:
         """
         if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
             return y
-        if y.numel() == outputs.numel() and not self.takes_classes:
+        if not self.takes_classes and y.numel() == outputs.numel():
             is_column = y.squeeze().shape == outputs.squeeze().shape
             return (y.reshape(outputs.shape) if is_column else y).to(outputs.dtype)
         is_column = y.ndim == outputs.ndim == 2 and y.shape[1] == 1
         return y[:, 0].long() if is_column and self.takes_classes else y
 
-    def _accuracy(self, outputs: Nested, y: Nested) -> torch.Tensor | None:
+    def _accuracy(self, outputs: Nested, y: Nested) -> torch.Tensor | _Hits | None:
         """Returns the share of right predictions, or None if the targets are not classes."""
         if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
             return None
@@ -130,7 +144,7 @@ class Objective:
             return None
         right = outputs.argmax(1) == y
         if y.ndim == 1:
-            return right.float().mean()
+            return _Hits(right)
         counts = y != getattr(self._loss, "ignore_index", -100)
         return (right & counts).sum() / counts.sum().clamp(min=1)
 
@@ -164,10 +178,12 @@ def _is_squeezed(outputs: Nested, y: Nested) -> bool:
     """Returns whether the model's ``squeeze()`` has removed the axis of a batch of one example."""
     if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
         return False
-    return bool(y.ndim > 0 and y.numel() == 1 and outputs.ndim == 1 and len(outputs) > 1)
+    return bool(outputs.ndim == 1 and y.ndim > 0 and y.numel() == 1 and len(outputs) > 1)
 
 
 def _called(model: nn.Module, x: Nested) -> Nested:
+    if isinstance(x, torch.Tensor):
+        return model(x)
     if isinstance(x, Mapping):
         return model(*x.values()) if len(x) == 1 else model(**x)
     return model(*x) if isinstance(x, list | tuple) else model(x)

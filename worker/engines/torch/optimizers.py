@@ -98,7 +98,8 @@ class LocalOptimizer:
                 for parameter, gradient in zip(self._parameters, changed, strict=True):
                     parameter.grad = None if gradient is None else gradient.to(parameter.dtype)
             moving = [parameter for parameter in self._parameters if parameter.grad is not None]
-            self._clip(moving)
+            if self._clips:
+                self._clip(moving)
             self._update(moving)
 
     def _clip(self, parameters: list[nn.Parameter]) -> None:

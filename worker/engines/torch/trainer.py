@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,14 +16,15 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import Array, group, misfit, spec
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.engines.torch.batches import Batches, TorchBatch
+from fluffle.worker.engines.torch.means import Means
 from fluffle.worker.engines.torch.objective import Objective, single_values_allowed
 from fluffle.worker.engines.torch.optimizers import LocalOptimizer
 from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.tensors import array_of, tensor_of
 from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.by_client import Indices
+from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.registry import trying
-from fluffle.worker.tasks.torch_seed import seeded
 from fluffle.worker.tasks.torch_task import TorchTask
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given
 from fluffle.worker.training.confusion import counted
@@ -112,7 +114,7 @@ class TorchTrainer(ModelTrainer):
         indices = self._indices_of(job.client)
         rng = job.streams(self.plan.seed).generator(purpose)
         context = self._context(whole, given)
-        means = _Means()
+        means = Means()
 
         def run_epochs() -> bool:
             """Returns whether the training was not stopped."""
@@ -153,20 +155,26 @@ class TorchTrainer(ModelTrainer):
         yield last.still, rng.permutation(indices)[:of_last], True
 
     def _training_batches(self, indices: Indices) -> Iterator[tuple[int, TorchBatch]]:
-        for size, batch in self.batches("dataset").of(indices, self.plan.training.batch_size):
-            yield size, batch._replace(x=self.task.augment(batch.x))
+        batches = self.batches("dataset").of(indices, self.plan.training.batch_size)
+        if type(self.task).augment is TorchTask.augment:
+            return batches
+        return ((size, batch._replace(x=self.task.augment(batch.x))) for size, batch in batches)
 
     def _step(self, batch: Any, size: int, context: Context) -> torch.Tensor:
         """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
-
-        def change(gradients: Sequence[Gradient]) -> Sequence[Gradient]:
-            return self._trying(lambda: self._algorithm.gradients(gradients, context))
-
-        with self._allowing(size), self.objective.precision():
-            loss = self._trying(lambda: self._algorithm.loss(self.model, batch, context))
-        changes = type(self._algorithm).gradients is not Algorithm.gradients
-        self._optimizer.step(loss, change if changes else None)
+        kind = type(self._algorithm)
+        with self._allowing(size):
+            if kind.loss is Algorithm.loss:
+                loss = self.loss_of(batch)
+            else:
+                with self.objective.precision():
+                    loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
+        changes = kind.gradients is not Algorithm.gradients
+        self._optimizer.step(loss, partial(self._changed, context) if changes else None)
         return loss
+
+    def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
+        return self._trying(partial(self._algorithm.gradients, gradients, context))
 
     def _allowing(self, size: int) -> AbstractContextManager[None]:
         """Returns the context in which the model can train on a batch of this size."""
@@ -233,7 +241,7 @@ class TorchTrainer(ModelTrainer):
     def _measure(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
         use_one_core()
         batches = self.batches(part)
-        means = _Means()
+        means = Means()
 
         def measure() -> None:
             for size, batch in batches.of(indices, self._evaluation_batch):
@@ -251,11 +259,12 @@ class TorchTrainer(ModelTrainer):
         batches = self.batches("test")
 
         def outputs_of(indices: Indices) -> Array | None:
-            self.loss_of(batches.take(indices))
+            with seeded(self.plan.seed):
+                self.loss_of(batches.take(indices))
             outputs = self.objective.outputs
             return array_of(outputs) if isinstance(outputs, torch.Tensor) else None
 
-        with on_one_core(), seeded(self.plan.seed), torch.no_grad():
+        with on_one_core(), torch.no_grad():
             self._load(self._checked(self._whole_of(weights)), training=False)
             return counted(self.plan, outputs_of, self._evaluation_batch)
 
@@ -264,33 +273,6 @@ class TorchTrainer(ModelTrainer):
         """Without gradients, a few batches of the training fit into the same memory."""
         size = self.plan.training.batch_size
         return max(size, min(4 * size, EVALUATION_BATCH))
-
-
-class _Means:
-    """The means of the loss and the metrics over several batches."""
-
-    def __init__(self) -> None:
-        self._sizes: list[int] = []
-        #: These stay tensors, because reading one would wait for the GPU.
-        self._batches: dict[str, list[Any]] = {}
-
-    def add(self, size: int, loss: torch.Tensor, metrics: dict[str, Any]) -> None:
-        self._sizes.append(size)
-        for name, value in {"loss": loss, **metrics}.items():
-            self._batches.setdefault(name, []).append(value)
-
-    def values(self) -> dict[str, float]:
-        """Raises: UserError if a metric is not one number."""
-        return {name: self._mean(name) for name in self._batches}
-
-    def _mean(self, name: str) -> float:
-        try:
-            pairs = zip(self._batches[name], self._sizes, strict=True)
-            return sum(float(value) * size for value, size in pairs) / sum(self._sizes)
-        except (TypeError, ValueError, RuntimeError):
-            raise UserError(
-                f"the metric {name} must return one number: its mean over the batch"
-            ) from None
 
 
 def _on_device(array: Array) -> torch.Tensor:

@@ -4,7 +4,8 @@
     non_trainable/NAME   the buffers of the ``state_dict``, such as BatchNorm's statistics
 
 Parameters that need no gradient are frozen, like those in ``weights.freeze``: every worker builds
-them, and only their hash is sent. Other buffers are not sent, and begin each training anew.
+them, and only their hash is sent. Other buffers are not sent, and begin each training anew, as do
+the layers' plain attributes.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from fluffle.schemas.training import WeightsTable
 from fluffle.worker.engines.torch.batches import Batches
 from fluffle.worker.engines.torch.objective import Objective
 from fluffle.worker.engines.torch.process import on_one_core
-from fluffle.worker.engines.torch.tensors import array_of, tensor_of, view_of
+from fluffle.worker.engines.torch.tensors import array_of, assign, view_of
+from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
-from fluffle.worker.tasks.torch_seed import seeded
 from fluffle.worker.tasks.torch_task import TorchTask
 from fluffle.worker.training.travel import Group, Travel, grouped
 
@@ -75,7 +76,7 @@ class Weights:
     def __init__(self, model: nn.Module, table: WeightsTable | None, device: torch.device) -> None:
         """Freeze what the table says, and move the model to the device. Raises: UserError."""
         state = model.state_dict(keep_vars=True)
-        _check_state(state)
+        _check_state(state, device)
         in_state = {id(tensor) for tensor in state.values()}
         places = _places_of(model)
         keys = {key: id(tensor) for key, tensor in state.items() if id(tensor) in places}
@@ -112,6 +113,8 @@ class Weights:
         self.travel = Travel(self.first, self.groups)
         self._model = model.to(device)
         self._unsent_values = [place.tensor.clone() for place in self._unsent]
+        #: Each layer's plain attributes, such as a hidden state, and what they are in a new model.
+        self._attributes = [(vars(module), vars(module).copy()) for module in model.modules()]
         #: The trainable weights, in the order of messages.
         self.parameters = [p.tensor for p in self._places.values() if p.tensor.requires_grad]
 
@@ -129,15 +132,16 @@ class Weights:
             return self._constant[name]
         return as_tensor(name, array_of(place.tensor))
 
-    @torch.no_grad()  # type: ignore[untyped-decorator]
     def load(self, whole: Tensors) -> None:
-        """Give the model these weights, and remove all traces of earlier batches."""
+        """Give the model these weights, and remove the traces of earlier batches."""
+        for attributes, first in self._attributes:
+            attributes.clear()
+            attributes.update(first)
+        for place, value in zip(self._unsent, self._unsent_values, strict=True):
+            setattr(place.module, place.attribute, value.clone())
         for name, place in self._places.items():
             if name not in self._constant:
-                place.tensor.copy_(tensor_of(own_array(name, whole[name])))
-        for place, value in zip(self._unsent, self._unsent_values, strict=True):
-            if place.tensor.shape == value.shape:  # a cache may have grown, and knows its length
-                setattr(place.module, place.attribute, value.clone())
+                assign(place.tensor, own_array(name, whole[name]))
 
     def set_mode(self, training: bool) -> None:
         """Call the model's ``train`` or ``eval``. A layer with frozen statistics never trains."""
@@ -197,8 +201,8 @@ def _has_frozen_buffers(module: nn.Module, groups: dict[int, Group]) -> bool:
     return all(groups.get(id(buffer)) == "freeze" for buffer in statistics)
 
 
-def _check_state(state: dict[str, object]) -> None:
-    """Raises: UserError if a message cannot contain an entry of this ``state_dict``."""
+def _check_state(state: dict[str, object], device: torch.device) -> None:
+    """Raises: UserError if a message or the device cannot hold an entry of this ``state_dict``."""
     for key, value in state.items():
         if not isinstance(value, torch.Tensor) or key.endswith("_extra_state"):
             raise UserError(
@@ -209,4 +213,9 @@ def _check_state(state: dict[str, object]) -> None:
             raise UserError(
                 f"the weight {key} cannot be sent, because it is not a dense tensor of "
                 f"{', '.join(DTYPES)}. For complex numbers, store torch.view_as_real(…)."
+            )
+        if device.type == "mps" and value.dtype == torch.float64:
+            raise UserError(
+                f"the weight {key} has the dtype float64, which Apple's MPS lacks. Use float32, or "
+                "train on the CPU with CUDA_VISIBLE_DEVICES=-1."
             )

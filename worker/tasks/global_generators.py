@@ -1,0 +1,126 @@
+"""The global random generators of Python, NumPy and PyTorch. Dropout, shuffling and new layers draw
+from them, and all threads of a process share them.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fluffle.worker.tasks.shared_model import ONE_AT_A_TIME
+
+#: Gives a generator the state that it had earlier.
+Restore = Callable[[], object]
+#: The position of each generator in its numbers.
+Positions = dict["_Generator", object]
+
+
+class _Generator(NamedTuple):
+    library: str
+    #: Seeds the generator, and returns how to undo this.
+    seed: Callable[[int], Restore]
+    #: Returns a value that changes whenever the generator is used.
+    position: Callable[[], object]
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Inside this context, the generators start from this seed, and no other task draws from them.
+    Afterwards they continue as before, so that the seed decides no later numbers.
+    """
+    with ONE_AT_A_TIME:
+        restores = [generator.seed(seed) for generator in _generators()]
+        try:
+            yield
+        finally:
+            for restore in reversed(restores):
+                restore()
+
+
+def positions() -> Positions:
+    """Returns where the generators are now, for ``libraries_used_since``."""
+    return {generator: generator.position() for generator in _generators()}
+
+
+def libraries_used_since(before: Positions) -> set[str]:
+    """Returns the libraries whose generators have moved. A new generator counts as used."""
+    return {one.library for one, now in positions().items() if now != before.get(one)}
+
+
+def has_torch() -> bool:
+    """Returns whether PyTorch is imported. Another thread may still be importing it."""
+    return hasattr(sys.modules.get("torch"), "mps")
+
+
+def _generators() -> tuple[_Generator, ...]:
+    if not has_torch():
+        return _PYTHON, _NUMPY
+    torch = sys.modules["torch"]
+    return _PYTHON, _NUMPY, *_of_torch(torch, torch.cuda.is_initialized())
+
+
+def _seed_python(seed: int) -> Restore:
+    restore = partial(random.setstate, random.getstate())
+    random.seed(seed)
+    return restore
+
+
+#: Bit generators for NumPy that are not in use. To exchange the bit generator is much faster than
+#: to copy its state.
+_spares: list[Any] = []
+
+
+def _seed_numpy(seed: int) -> Restore:
+    numpy_random: Any = np.random
+    usual = numpy_random.get_bit_generator()
+    spare = _spares.pop() if _spares else np.random.MT19937()
+    numpy_random.set_bit_generator(spare)
+    # NumPy and PyTorch have the same algorithm, and must not give the same numbers.
+    np.random.seed((seed + 1) % 2**32)
+
+    def restore() -> None:
+        numpy_random.set_bit_generator(usual)
+        _spares.append(spare)
+
+    return restore
+
+
+def _numpy_position() -> object:
+    state: Any = np.random.get_state()
+    return (state[1].tobytes(), state[2:]) if isinstance(state, tuple) else repr(state)
+
+
+_PYTHON = _Generator("Python", _seed_python, random.getstate)
+_NUMPY = _Generator("NumPy", _seed_numpy, _numpy_position)
+
+
+@cache
+def _of_torch(torch: Any, uses_cuda: bool) -> list[_Generator]:
+    """Returns the generators of PyTorch's devices. That of the CPU comes last."""
+    found = []
+    if uses_cuda:
+        found.append(_of_device(torch.cuda, torch.cuda.manual_seed))
+    if torch.backends.mps.is_available():
+        found.append(_of_device(torch.mps, torch.mps.manual_seed))
+    kinds = (getattr(torch, name, None) for name in ("cuda", "xpu", "accelerator"))
+    has_card = any(kind is not None and kind.is_available() for kind in kinds)
+    # ``torch.manual_seed`` also seeds the cards that start later. But it is slow.
+    seed = torch.manual_seed if has_card else torch.default_generator.manual_seed
+    return [*found, _of_device(torch, seed)]
+
+
+def _of_device(module: Any, set_seed: Callable[[int], object]) -> _Generator:
+    """module: ``torch``, or its module for a kind of device."""
+
+    def seed(value: int) -> Restore:
+        restore = partial(module.set_rng_state, module.get_rng_state())
+        set_seed(value)
+        return restore
+
+    return _Generator("PyTorch", seed, lambda: module.get_rng_state().numpy().tobytes())
