@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Leaf
+from fluffle.worker.aliases import Leaf, Nested
 from fluffle.worker.tasks.client_data import ClientData
+from fluffle.worker.tasks.declared import columns_of, reordered
 from fluffle.worker.tasks.origins import Origin, note, origin_of
 from fluffle.worker.tasks.structure import count_of, mapped
 from fluffle.worker.tasks.task import Examples
@@ -137,11 +139,16 @@ def _joined(parts: Mapping[str, Part], source: str) -> Part:
     datasets = [part.items for part in parts.values() if part.items is not None]
     if 0 < len(datasets) < len(parts):
         raise UserError(f"{source}: give each client a Dataset, or each client a pair (x, y)")
+    first = next(iter(parts.values())).examples
     try:
-        examples = mapped(_concatenated, *(part.examples._asdict() for part in parts.values()))
+        alike = [_like(first, one.examples, f"{source}[{name!r}]") for name, one in parts.items()]
+        examples = mapped(lambda *arrays: np.concatenate(arrays), *alike)
+    except UserError:
+        raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"{source}: the clients' examples differ in shape ({error})") from None
-    note(Origin(classes=_common_classes(parts, source)), examples["y"])
+    note(Origin(columns=columns_of(first.x)), examples["x"])
+    note(Origin(classes=_common_classes(parts, source), columns=columns_of(first.y)), examples["y"])
     sizes = [count_of(part.examples.y) for part in parts.values()]
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
     joined = Part(Examples(**examples), owners=owners, clients=tuple(parts))
@@ -166,10 +173,11 @@ def _common_classes(parts: Mapping[str, Part], source: str) -> tuple[str, ...]:
     return known[fullest]
 
 
-def _concatenated(*arrays: Leaf) -> NDArray[Any]:
-    if hasattr(arrays[0], "iloc"):  # the columns of data frames are matched by name
-        arrays = tuple(frame[arrays[0].columns] if frame.ndim == 2 else frame for frame in arrays)
-    return np.concatenate(arrays)
+def _like(first: Examples, own: Examples, source: str) -> Nested:
+    """Returns a client's examples with the columns in the order of the first client. Raises:
+    UserError if they have other columns.
+    """
+    return mapped(partial(reordered, source=source), own._asdict(), first._asdict())
 
 
 def _labels_of(data: Any) -> NDArray[Any]:

@@ -322,6 +322,21 @@ def test_clients_and_test_examples_number_their_classes_alike() -> None:
         trainer_of(fl.torch_task(cnn, train | {"south": named("bee", "cat")}, TEST))
 
 
+def test_clients_and_test_examples_have_their_columns_in_one_order() -> None:
+    def table(*columns: str) -> fl.ClientData:
+        values = {"age": 1.0, "pulse": 2.0, "weight": 3.0}
+        x = np.array([[values[name] for name in columns]] * 6)
+        return fl.ClientData(x, np.arange(6) % 2, columns=columns)
+
+    train = {"north": table("age", "pulse"), "south": table("pulse", "age")}
+    task = trainer_of(fl.torch_task(nn.Linear(2, 2), train, table("pulse", "age"))).task
+    assert examples_of(task, "dataset").x.tolist() == [[1, 2]] * 12
+    assert examples_of(task, "test").x.tolist() == [[1, 2]] * 6
+    train["south"] = table("age", "weight")
+    with pytest.raises(fl.UserError, match="south'] has the column weight and lacks the column"):
+        trainer_of(fl.torch_task(nn.Linear(2, 2), train, table("age", "pulse")))
+
+
 def test_the_log_names_pytorch_for_a_task_in_a_file(tmp_path: Path, said: list[str]) -> None:
     (tmp_path / "mine.py").write_text(
         "import fluffle as fl\n"
