@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from fluffle.executors.interface import Elsewhere
 from fluffle.simulation.pool import Pool
+from fluffle.simulation.slots import open_slot
 from fluffle.worker.engines.registry import make_trainer
 
 
@@ -104,3 +108,67 @@ def test_an_error_is_raised_where_the_result_is_waited_for() -> None:
     with pytest.raises(ValueError, match="no such client"):
         pool.wait(job)
     pool.close()
+
+
+class Counting(ThreadPoolExecutor, Elsewhere):
+    """One slot with a reserve. Notes how many jobs each call has."""
+
+    slots = 1
+    ahead = 1
+
+    def __init__(self):
+        super().__init__(1, initializer=open_slot, initargs=(make_trainer,))
+        self.sizes = []
+
+    def submit(self, function, jobs):
+        self.sizes.append(len(jobs))
+        return super().submit(function, jobs)
+
+
+def behind_a_gate(pool, makers, length=0.0):
+    """Submits these jobs while the slot is busy, and then lets the slot work."""
+    gate = threading.Event()
+    first = pool.submit(0.0, lambda: lambda trainers: gate.wait(), length)
+    jobs = [pool.submit(due, make, length) for due, make in enumerate(makers, 1)]
+    gate.set()
+    pool.wait(first)
+    return jobs
+
+
+def test_short_jobs_share_calls_but_not_their_errors():
+    def make(number):
+        if number == 40:
+            raise OSError("the state is lost")
+        return lambda trainers: 1 / (number - 41)
+
+    with Counting() as executor:
+        pool = Pool(make_trainer, 1, backlog=1000, elsewhere=executor)
+        jobs = behind_a_gate(pool, [lambda n=number: make(n) for number in range(100)])
+        with pytest.raises(OSError, match="state"):
+            pool.wait(jobs.pop(40))
+        with pytest.raises(ZeroDivisionError):
+            pool.wait(jobs.pop(40))
+        others = [*range(40), *range(42, 100)]
+        assert [pool.wait(job) for job in jobs] == [1 / (number - 41) for number in others]
+        pool.close()
+    assert max(executor.sizes) > 1
+    assert executor.sizes[-1] == 1
+
+
+@pytest.mark.parametrize(("length", "order"), [(0, ["urgent", "later"]), (1, ["later", "urgent"])])
+def test_long_jobs_are_in_reserve_only_in_a_round(length, order):
+    gate, done = threading.Event(), []
+
+    def slow(name):
+        return lambda: lambda trainers: time.sleep(0.05) or done.append(name)
+
+    with Counting() as executor:
+        pool = Pool(make_trainer, 1, elsewhere=executor)
+        jobs = [pool.submit(0.0, lambda: lambda trainers: gate.wait() and time.sleep(0.05), length)]
+        jobs += [pool.submit(2.0, slow("later"), length), pool.submit(1.0, slow("urgent"), length)]
+        gate.set()
+        for job in jobs:
+            pool.wait(job)
+        pool.close()
+    assert done == order
+    assert executor.sizes == [1, 1, 1]

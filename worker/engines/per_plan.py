@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Entry(Generic[T]):
     plan: Plan
     task: Task | None
@@ -40,6 +40,7 @@ class PerPlan(Generic[T]):
         """
         entry = self._entry
         if entry is not None and entry.is_for(plan, task):
+            entry.plan = plan  # each version brings a copy, and to compare copies takes long
             return entry.value
         # Free the old object before making a new one.
         del entry

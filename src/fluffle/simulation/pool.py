@@ -5,6 +5,10 @@ Each job stores the virtual time at which its result is due. A result is as larg
 ``backlog`` limits how many finished results wait to be collected. When this limit is reached, only
 the job for which the event loop is waiting may start. A training is a function of its inputs, so
 its result does not depend on the slot or on the time.
+
+To hand a job to a slot and take its result can cost a fifth of a short training. So a slot gets
+several short jobs in one call. The calls get smaller when few jobs wait, so that all slots end at
+about the same time.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 
 from fluffle.executors.errors import AtBreakpoint
 from fluffle.executors.interface import Elsewhere
@@ -27,6 +31,9 @@ T = TypeVar("T")
 #: Returns a job. The pool calls it only when the job begins, so that the jobs that wait hold no
 #: client's state in memory.
 MakeJob = Callable[[], Callable[[Trainers], T]]
+#: A call has at most this many jobs, which usually take at most this many seconds together.
+_MOST_IN_CALL = 8
+_CALL_S = 0.04
 
 
 class PoolJob(Generic[T]):
@@ -69,9 +76,13 @@ class Pool:
         #: Jobs that have begun are removed when they come first.
         self._by_due: list[tuple[float, int, PoolJob[Any]]] = []
         self._by_length: list[tuple[float, float, int, PoolJob[Any]]] = []
-        #: The total length of the jobs that wait.
+        #: The number and the total length of the jobs that wait.
+        self._waiting = 0
         self._length = 0.0
+        #: The average duration of recent jobs, in seconds.
+        self._usual_s = _CALL_S
         self._wanted: PoolJob[Any] | None = None
+        #: The number of calls that have not ended.
         self._running = 0
         self._uncollected = 0
         self._number = 0
@@ -101,6 +112,7 @@ class Pool:
         job = PoolJob(make, length, stays)
         with self._changed:
             self._number += 1
+            self._waiting += 1
             heapq.heappush(self._by_due, (due, self._number, job))
             if length:
                 heapq.heappush(self._by_length, (-length, due, self._number, job))
@@ -146,60 +158,90 @@ class Pool:
 
     def _hand_over(self) -> None:
         """Start all jobs that may start now. Any thread may call this method."""
-        while (job := self._next()) is not None:
-            self._start(job)
+        while jobs := self._next():
+            self._start(jobs, self._here if jobs[0].stays else self._executor)
 
-    def _start(self, job: PoolJob[Any]) -> None:
-        executor = self._here if job.stays else self._executor
+    def _start(self, jobs: list[PoolJob[Any]], executor: Executor) -> None:
         try:
-            future = executor.submit(do, job.make())
+            future = executor.submit(_do_all, [_made(job) for job in jobs])
         except Exception as error:
-            self._finish(job, Done(error=error))
+            self._finish(jobs, [Done(error=error)] * len(jobs))
         else:
-            future.add_done_callback(partial(self._ended, job))
+            future.add_done_callback(partial(self._ended, jobs))
 
-    def _ended(self, job: PoolJob[T], future: Future[Done[T]]) -> None:
+    def _ended(self, jobs: list[PoolJob[Any]], future: Future[list[Done[Any]]]) -> None:
         if self._closed:
             return
-        done = Done(error=error) if (error := future.exception()) else future.result()
-        if isinstance(done.error, AtBreakpoint):  # this process has the terminal or the notebook
-            job.stays = True
-            self._start(job)
+        error = future.exception()
+        reports = [Done(error=error)] * len(jobs) if error else future.result()
+        if any(isinstance(done.error, AtBreakpoint) for done in reports):
+            self._start(jobs, self._here)  # this process has the terminal or the notebook
         else:
-            self._finish(job, done)
+            self._finish(jobs, reports)
         self._hand_over()
 
-    def _finish(self, job: PoolJob[T], done: Done[T]) -> None:
-        for warning in done.warnings:
+    def _finish(self, jobs: list[PoolJob[Any]], reports: list[Done[Any]]) -> None:
+        for warning in [warning for done in reports for warning in done.warnings]:
             if warning not in self._warned:
                 self._warned.add(warning)
                 _log.warning("%s", warning)
         with self._changed:
             self._running -= 1
-            self.busy_s += done.seconds
-            if done.device is not None and done.device not in self.devices:
-                self.devices |= {done.device}
-            if not job.abandoned:
-                job.result = done.result
-                job.error = done.error
-                self._uncollected += 1
-            job.done = True
-            del job.make
-            if job is self._wanted:
+            for job, done in zip(jobs, reports, strict=True):
+                self._keep(job, done)
+            if self._wanted in jobs:
                 self._changed.notify()
 
-    def _next(self) -> PoolJob[Any] | None:
+    def _keep(self, job: PoolJob[T], done: Done[T]) -> None:
+        self.busy_s += done.seconds
+        self._usual_s += (done.seconds - self._usual_s) / 4
+        if done.device is not None and done.device not in self.devices:
+            self.devices |= {done.device}
+        if not job.abandoned:
+            job.result = done.result
+            job.error = done.error
+            self._uncollected += 1
+        job.done = True
+        del job.make
+
+    def _next(self) -> list[PoolJob[Any]]:
+        """Returns the jobs of a call that may start now. Returns [] if no call may start."""
         with self._changed:
-            ahead = self._elsewhere.ahead if self._elsewhere else 0
-            is_full = self._running >= self.slots * (1 + ahead)
-            job = None if self._closed or is_full else self._first()
-            if job is not None:
-                self._begin(job)
-                self._running += 1
-            return job
+            first = None if self._closed else self._first()
+            if first is None or self._running >= self.slots * (1 + self._ahead(first)):
+                return []
+            self._running += 1
+            return self._call_with(first)
+
+    def _ahead(self, job: PoolJob[Any]) -> int:
+        """Returns how many calls a slot may have in reserve, if this job is among them. Outside a
+        round, a more urgent job can come at any time, and must not wait behind a long reserve.
+        """
+        may_wait = bool(job.length) or self._usual_s < _CALL_S
+        return self._elsewhere.ahead if self._elsewhere and may_wait else 0
+
+    def _call_with(self, first: PoolJob[Any]) -> list[PoolJob[Any]]:
+        """Begin this job, and those that share its call. Returns them. Together they are at most
+        half of a slot's share of the waiting jobs.
+        """
+        parts = 2 * self.slots
+        by_time = int(_CALL_S / max(self._usual_s, _CALL_S / _MOST_IN_CALL))
+        by_backlog = (self._backlog - self._uncollected) // self.slots
+        count = 1 if first.stays else min(by_time, by_backlog, self._waiting // parts)
+        room = self._length / parts - first.length
+        self._begin(first)
+        jobs = [first]
+        while len(jobs) < count and (job := self._first()) and not job.stays:
+            room -= job.length
+            if job.length and room < 0:
+                break
+            self._begin(job)
+            jobs.append(job)
+        return jobs
 
     def _begin(self, job: PoolJob[Any]) -> None:
         job.begun = True
+        self._waiting -= 1
         self._length -= job.length
 
     def _first(self) -> PoolJob[Any] | None:
@@ -217,3 +259,19 @@ class Pool:
         # Only the job for which the loop is waiting may start. Several jobs can be due at the same
         # time, so this job may not be the first job in the list.
         return self._wanted if self._wanted is not None and not self._wanted.begun else None
+
+
+def _do_all(jobs: list[Callable[[Trainers], T]]) -> list[Done[T]]:
+    return [do(job) for job in jobs]
+
+
+def _made(job: PoolJob[T]) -> Callable[[Trainers], T]:
+    """If a job cannot be made, this is its own error, and not that of the others in its call."""
+    try:
+        return job.make()
+    except Exception as error:
+        return partial(_fail, error)
+
+
+def _fail(error: Exception, trainers: Trainers) -> NoReturn:
+    raise error
