@@ -10,8 +10,8 @@ import pytest
 
 from fluffle.executors.interface import Elsewhere
 from fluffle.simulation.pool import Pool
-from fluffle.simulation.slots import open_slot
 from fluffle.worker.engines.registry import make_trainer
+from fluffle.worker.services.job_slot import open_slot
 
 
 def test_results_come_whatever_the_order_in_which_they_are_collected() -> None:

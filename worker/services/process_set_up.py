@@ -49,13 +49,14 @@ def processes_with_task(
     processes: int,
     cluster: Any = None,
     common: tuple[type, ...] = (),
+    reserves: bool = False,
 ) -> Elsewhere:
     """Returns an executor whose processes have loaded the plan's task. Raises: UserError.
 
     names: the users' classes that the processes need.
     description: the examples that the task must return there.
     then: the last step of the set-up.
-    processes, cluster, common: as for ``make_executor``.
+    processes, cluster, common, reserves: as for ``make_executor``.
     """
     defined_here = {name: user_code.registered(name, "class") for name in names}
     in_files = [name for name, kind in defined_here.items() if kind is None]
@@ -70,7 +71,7 @@ def processes_with_task(
     ]
     reducer = reducer_for(registry.load_task(plan))
     try:
-        return make_executor(processes, cluster, set_up, common, reducer)
+        return make_executor(processes, cluster, set_up, common, reducer, reserves)
     except UserError:
         raise
     except Exception as error:

@@ -109,7 +109,6 @@ class SlotProcesses:
                 self._base = _Base(plan, tensors)
             if self._executor is None:
                 return None
-            self._executor.ahead = 0  # a training in reserve might wait behind a long one
             return self._executor.submit(do, partial(_train, self._base, job, stop_file))
 
     def _result_of(self, done: Done[TrainingResult], seconds: float) -> TrainingResult | None:

@@ -16,6 +16,7 @@ def make_executor(
     set_up: SetUp = (),
     common: tuple[type, ...] = (),
     reducer: Reducer = as_usual,
+    reserves: bool = False,
 ) -> Elsewhere:
     """Returns an executor with this number of processes on this machine, or else on a cluster.
 
@@ -23,9 +24,11 @@ def make_executor(
     common: classes whose objects are large, never change, and are arguments of many calls. A
         process receives such an object once.
     reducer: says how to pickle special objects in ``set_up``.
+    reserves: whether a process on this machine may get short calls before it is free. It then never
+        waits for the next call, but a call may wait behind a long one.
     Raises: UserError; pickle's errors if ``set_up`` cannot be sent.
     """
     parcels = [pack(step, reducer) for step in set_up]
     if cluster is None:
-        return Processes(processes, parcels, common)
+        return Processes(processes, parcels, common, reserves)
     return Cluster(cluster, parcels, common)

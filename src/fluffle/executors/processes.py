@@ -113,10 +113,13 @@ class _Child:
 class Processes(Elsewhere):
     """Starts its processes at the first call. A thread, the *watcher*, takes their answers."""
 
-    def __init__(self, count: int, set_up: Sequence[Parcel], common: tuple[type, ...]) -> None:
+    def __init__(
+        self, count: int, set_up: Sequence[Parcel], common: tuple[type, ...], reserves: bool
+    ) -> None:
         """The arguments are those of ``make_executor``."""
         self.slots = count
         self.ahead = 0
+        self._most_ahead = _MOST_AHEAD if reserves else 0
         self._memory = SharedMemory()
         self._set_up = [self._memory.put(parcel) for parcel in set_up]
         self._commons = Commons(common, self._memory.put, self._memory.free)
@@ -227,7 +230,7 @@ class Processes(Elsewhere):
             if not call.is_set_up:
                 self._memory.free(call.place)
                 self._usual_s += (now - child.since - self._usual_s) / 4
-                self.ahead = min(_MOST_AHEAD, int(_RESERVE_S / self._usual_s))
+                self.ahead = min(self._most_ahead, int(_RESERVE_S / self._usual_s))
                 self._failed_starts = 0
             child.since = now
             self._deal()

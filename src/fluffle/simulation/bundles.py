@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fluffle.simulation.pool import Pool, PoolJob
-from fluffle.simulation.slots import Trainers
+from fluffle.worker.services.job_slot import Trainers
 
 #: A function that makes a job from the data of all members. The job returns a result or an error
 #: for each member.

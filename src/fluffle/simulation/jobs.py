@@ -16,12 +16,12 @@ from fluffle.aggregator.coordinator.norms import Measured, measure_together
 from fluffle.base.errors import contained
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, GlobalModel, Tensors
-from fluffle.simulation.slots import Trainers
 from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.registry import engine_of
 from fluffle.worker.services.answers import initial_update, make_update, payload_bytes, to_send
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import measured
+from fluffle.worker.services.job_slot import Trainers
 from fluffle.worker.services.turn import Initialise, Train
 from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
 

@@ -23,7 +23,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from fluffle.executors.errors import AtBreakpoint
 from fluffle.executors.interface import Elsewhere
-from fluffle.simulation.slots import Done, MakeTrainer, Trainers, do, open_slot
+from fluffle.worker.services.job_slot import Done, MakeTrainer, Trainers, do, open_slot
 
 _log = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from fluffle.base.errors import describe
 from fluffle.executors.errors import Broken
 from fluffle.executors.interface import Elsewhere
 from fluffle.schemas import Experiment, GlobalModel, Plan
-from fluffle.simulation.slots import open_slot
 from fluffle.worker.engines.registry import make_tried_trainer
+from fluffle.worker.services.job_slot import open_slot
 from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.training.interface import LocalTrainer
 
@@ -29,6 +29,7 @@ def spread(run: RunContext, processes: int, cluster: Any = None) -> Elsewhere:
         processes=processes,
         cluster=cluster,
         common=(GlobalModel,),
+        reserves=True,
     )
 
 

@@ -83,7 +83,6 @@ class Away:
             partial(_begin_sweep, os.environ.get(EVERY, "")),
         ]
         self._executor = make_executor(min(jobs, len(plan.cells)), cluster, set_up)
-        self._executor.ahead = 0  # a run in reserve would wait while other processes are idle
 
     @property
     def places(self) -> int:
