@@ -16,9 +16,9 @@ from zipfile import ZipFile
 import pytest
 
 import fluffle as fl
+from fluffle.aggregator.ledger.leftovers import RECORDED
 from fluffle.base.toml_text import to_toml
 from fluffle.simulation.checkpoints import CHECKPOINT
-from fluffle.simulation.recorded import RECORDED
 from fluffle.simulation.schedule import EVERY
 from tests.simulation.stopping import TABLES, experiment, record, start, trained
 

@@ -126,7 +126,8 @@ class ResidentService(Service):
         self._shutdown = Shutdown(gate)
         self._desk = StudyDesk(gate, studies, client) if studies else None
         self._task_choice = TaskChoice(gate.policy, studies, stay)
-        gate.submit_only_if(self._task_choice.is_still_allowed)
+        if studies:
+            gate.submit_only_if(self._task_choice.is_still_allowed)
         #: What ``_tasks`` and ``_trainers`` are made of.
         self._choice: Choice | None = None
         self._open_task = open_task

@@ -20,7 +20,7 @@ from fluffle.aggregator.ledger import provenance, record
 from fluffle.aggregator.ledger.archive import UPDATES
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.disk import writing
-from fluffle.aggregator.ledger.leftovers import refuse_newer
+from fluffle.aggregator.ledger.leftovers import RECORDED, refuse_newer
 from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES, LedgerReader
 from fluffle.aggregator.ledger.rollback import origin_of
 from fluffle.aggregator.ledger.seal import SEAL
@@ -34,7 +34,6 @@ from fluffle.simulation.events import EVENTS
 
 _log = logging.getLogger(__name__)
 
-RECORDED = ".recorded"
 #: The parts of a run folder that are moved into the subfolder. The ledger is moved last. So if the
 #: moving is interrupted, the next start finds the ledger, and moves the remaining parts.
 _RUN = (
