@@ -35,6 +35,7 @@ from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.description import describe as describe_data
 from fluffle.worker.tasks.pickling import reducer_for
 from fluffle.worker.tasks.task import examples_of
+from fluffle.worker.tasks.torch_settings import TorchSettings
 
 #: A text that no other process has.
 _THIS_PROCESS = secrets.token_hex(8)
@@ -93,6 +94,7 @@ class ProcessSetUp:
     variables: dict[str, str | None]
     #: The user's script. Its tasks find their data beside it, and errors name its lines.
     script: str | None
+    torch: TorchSettings
     sender: str
 
     @classmethod
@@ -102,7 +104,7 @@ class ProcessSetUp:
         if on_cluster:  # processes on this machine inherit them
             variables |= readings.variables()
         script = getattr(sys.modules["__main__"], "__file__", None)
-        return cls(engine, variables, script, _THIS_PROCESS)
+        return cls(engine, variables, script, TorchSettings.here(), _THIS_PROCESS)
 
     def __call__(self) -> None:
         if self.sender == _THIS_PROCESS:
@@ -122,6 +124,7 @@ class ProcessSetUp:
             raise UserError(f"it has trained with {used}. Restart it to train with {self.engine}.")
         if self.engine:
             configure(1, self.engine)
+        self.torch.apply()
         registry.use()
         registry.forget()
 

@@ -25,6 +25,7 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.schemas.tensors import Spec, misfit, spec
 from fluffle.worker.engines.registry import engine_for, make_slot_trainer
+from fluffle.worker.engines.room import room_for_processes
 from fluffle.worker.services.job_slot import Done, Trainers, breakpoints_noted, do, open_slot
 from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.tasks import registry
@@ -51,7 +52,7 @@ class SlotProcesses:
     """
 
     def __init__(self, count: int) -> None:
-        """count: the number of processes. With 1, the slots train in this process."""
+        """count: the most processes. With 1, the slots train in this process."""
         self._count = count
         #: The devices on which the processes have trained.
         self.devices: frozenset[str] = frozenset()
@@ -132,19 +133,23 @@ class SlotProcesses:
     def _start(self, plan: Plan) -> None:
         """Start the processes, and wait for the first. Raises: UserError for a faulty task."""
         weights = spec(make_slot_trainer(plan).initial())  # this process reports a task's mistakes
+        count = min(self._count, room_for_processes(engine_for(plan)))
+        if not count:
+            _warn_of_turns("the memory has no room for another process")
+            return
         try:
             self._executor = processes_with_task(
                 plan,
                 _trainers_classes(plan),
                 describe(registry.load_task(plan), DataDescription()),
                 then=partial(_open_slot, plan, weights),
-                processes=self._count,
+                processes=count,
                 common=(_Base,),
             )
         except UserError as error:
             _warn_of_turns(error)
         if self._works():
-            _log.info(f"The slots train in {self._count} processes.")
+            _log.info(f"The slots train in {count} processes.")
 
     def _works(self) -> bool:
         """Returns whether a process answers. If none can, the slots take turns from now on."""
@@ -198,7 +203,7 @@ def _trainers_classes(plan: Plan) -> list[str]:
     return [task, plan.partition.kind, plan.training.algorithm or ""]
 
 
-def _warn_of_turns(why: UserError) -> None:
+def _warn_of_turns(why: UserError | str) -> None:
     _log.warning(f"The slots train one after the other, and use only one core: {why}")
 
 

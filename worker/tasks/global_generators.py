@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from fluffle.worker.tasks.shared_model import ONE_AT_A_TIME
 Restore = Callable[[], object]
 #: The position of each generator in its numbers.
 Positions = dict["_Generator", object]
+_OBJECTS = {module.__name__: cast("Any", module.random).__self__ for module in (random, np.random)}
 
 
 class _Generator(NamedTuple):
@@ -51,6 +52,18 @@ def positions() -> Positions:
 def libraries_used_since(before: Positions) -> set[str]:
     """Returns the libraries whose generators have moved. A new generator counts as used."""
     return {one.library for one, now in positions().items() if now != before.get(one)}
+
+
+def generator_of(library: str) -> object:
+    """Returns the object behind a library's functions, such as ``random.uniform``."""
+    return _OBJECTS[library]
+
+
+def library_of(value: object) -> str | None:
+    """Reverses ``generator_of``. With ``from random import uniform`` in a script, pickle would send
+    a copy of this object to another process, and no seed would reach the copy.
+    """
+    return next((library for library, one in _OBJECTS.items() if one is value), None)
 
 
 def has_torch() -> bool:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fluffle.worker.keras_internals import compiled_with, layers_of
 from fluffle.worker.tasks.batches import are_batches, out_of_batches
 from fluffle.worker.tasks.clone import all_found, twin_of
+from fluffle.worker.tasks.global_generators import generator_of, library_of
 from fluffle.worker.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -22,6 +23,8 @@ def reducer_for(task: Task) -> Callable[[Any], Any]:
     given = getattr(task, "given_examples", {})
 
     def reduced(value: Any) -> Any:
+        if library := library_of(value):
+            return generator_of, (library,)
         for part, examples in given.items():
             if value is examples and are_batches(value):
                 again = None if task.sorts_batches else lambda: value

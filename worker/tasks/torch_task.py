@@ -153,8 +153,8 @@ def torch_task(
 ) -> type[TorchTask]:
     """Makes a task for ``fl.run(task=…)`` from a PyTorch model and its data.
 
-    model: an ``nn.Module``, or a function that makes one. Version 0 has the weights of the given
-        module, which training never changes. If a function makes the model, the run's seed
+    model: an ``nn.Module``, or a function or class that makes one. Version 0 has the weights of the
+        given module, which training never changes. If the model is made anew, the run's seed
         determines the weights of version 0.
     train: the examples of all clients: a pair (x, y) of arrays or tensors, a ``Dataset``, a data
         set of Hugging Face, or ``ClientData``. If it is a dict with one of these for each client,
@@ -171,7 +171,8 @@ def torch_task(
         )
 
     def made(self: TorchTask) -> nn.Module:
-        return _copy_of(model) if hasattr(model, "state_dict") else model()
+        is_module = hasattr(model, "state_dict") and not inspect.isclass(model)
+        return _copy_of(model) if is_module else model()
 
     functions = {
         "loss": loss,

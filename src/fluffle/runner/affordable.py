@@ -5,17 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-import psutil
-
-from fluffle.base.memory import memory
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.engines.cards import cards
-from fluffle.worker.engines.interface import Engine
 from fluffle.worker.engines.registry import engine_for
-
-#: One process computes while the other prepares its next training. More would only fill the card.
-_ON_A_CARD = 2
+from fluffle.worker.engines.room import room_for_processes
 
 
 def affordable(placement: Placement, experiment: Experiment, code: Path, clock: str) -> Placement:
@@ -26,20 +19,10 @@ def affordable(placement: Placement, experiment: Experiment, code: Path, clock: 
     engine = engine_for(Plan.of(experiment, "delta", code=code))
     if not engine.needs_own_process or (clock == "virtual" and placement.workers):
         return placement
-    room = _room(engine)
+    if clock == "real" and not placement.workers:
+        # The slots stay, because simulated devices wait in them. Their worker looks for room.
+        return replace(placement, processes=min(placement.slots, experiment.concurrency))
+    room = room_for_processes(engine)
     if placement.workers:
         room = room // placement.workers - 1  # each worker is a process, too
-    most = max(1, min(placement.slots, room))
-    if clock == "virtual" or placement.workers:
-        return replace(placement, slots=most)
-    # The slots stay, because simulated devices wait in them.
-    return replace(placement, processes=min(most, experiment.concurrency))
-
-
-def _room(engine: Engine) -> int:
-    """Returns for how many more processes like this one the machine has room."""
-    _, free = memory()
-    room = free // int(psutil.Process().memory_info().rss)
-    if engine.gpu_name() is None:
-        return room
-    return min(room, _ON_A_CARD * max(1, len(cards().visible)))
+    return replace(placement, slots=max(1, min(placement.slots, room)))

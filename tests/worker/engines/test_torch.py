@@ -325,7 +325,7 @@ def test_a_model_may_squeeze_a_last_batch_of_one_example() -> None:
 
 
 class Remembering(nn.Module):
-    """Keeps a hidden state and a growing cache in plain attributes, and changes its inputs."""
+    """Keeps a hidden state and a growing cache beside its weights, and changes its inputs."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -333,8 +333,12 @@ class Remembering(nn.Module):
         self.dense = nn.Linear(36, 4)
         self.length = 1
         self.register_buffer("cache", torch.ones(1), persistent=False)
+        self.register_buffer("scale", None, persistent=False)
 
     def forward(self, x: Any) -> Any:
+        if self.scale is None:
+            self.scale = x.std()
+        x /= self.scale
         x += self.shift
         self.length += 1
         self.cache = torch.cat([self.cache, torch.ones(1)])
@@ -383,3 +387,16 @@ def test_each_tensor_of_an_own_kind_of_batch_reaches_the_device() -> None:
 def test_float64_on_mps_is_refused_by_name() -> None:
     with pytest.raises(fl.UserError, match=r"0\.weight has the dtype float64"):
         Weights(cnn().double(), None, torch.device("mps"))
+
+
+def test_an_augmentation_may_be_an_attribute_of_the_task() -> None:
+    sizes = []
+
+    class Task(fl.torch_task(cnn, DATA, TEST)):
+        def __init__(self, *arguments: Any, **named: Any) -> None:
+            super().__init__(*arguments, **named)
+            self.augment = lambda x: sizes.append(len(x)) or x
+
+    trainer = trainer_of(Task, epochs=1)
+    sizes.clear()
+    assert trainer.train(trainer.initial(), JOB).examples == sum(sizes)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from random import uniform
 from typing import Any
 
 import numpy as np
@@ -24,11 +25,12 @@ from fluffle.schemas import Plan
 from fluffle.schemas.tensors import tensors_sha256
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
+from fluffle.worker.tasks.torch_settings import TorchSettings
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.interrupt import TrainingStopped
 from tests.simulation.drift import is_running, pids
 
-pytest.importorskip("torch")
+torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
 
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402
@@ -162,6 +164,29 @@ def test_a_run_learns_beside_an_endless_training_and_leaves_no_process(tmp_path:
     assert finished.summary["trained_on"] == ["CPU"]
     assert pids(tmp_path)
     assert not any(map(is_running, pids(tmp_path)))
+
+
+def test_a_process_has_the_scripts_settings_and_seeds_its_imported_functions(
+    said: list[str],
+) -> None:
+    draws = uniform, np.random.rand  # as after ``from random import uniform``
+
+    def augment(x: Any) -> Any:
+        assert torch.get_float32_matmul_precision() == "high"
+        return x * draws[0](0.5, 1.5) + draws[1]()
+
+    data = pictures(60), pictures(9)
+    torch.set_default_dtype(torch.float64)
+    torch.set_float32_matmul_precision("high")
+    try:
+        in_thread = trainer_of(fl.torch_task(cnn, *data, augment=augment))
+        base = in_thread.initial()
+        with closing(SlotProcesses(1)) as processes:
+            trained = ProcessTrainer(in_thread.plan, processes).train(base, JOB)
+        np.testing.assert_equal(trained.tensors, in_thread.train(base, JOB).tensors)
+    finally:
+        TorchSettings().apply()
+    assert not any("one after the other" in line for line in said)
 
 
 def test_slots_take_turns_with_a_task_that_cannot_be_sent(said: list[str]) -> None:

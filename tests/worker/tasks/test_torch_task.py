@@ -171,6 +171,20 @@ class Teacher(nn.Linear):
         return super().forward(x.flatten(1))
 
 
+class Centred(nn.Linear):
+    """Takes its bias from the first batch."""
+
+    def __init__(self) -> None:
+        super().__init__(36, 4)
+        self.ready = False
+
+    def forward(self, x: Any) -> Any:
+        if not self.ready:
+            self.bias.data -= x.mean()
+            self.ready = True
+        return super().forward(x.flatten(1))
+
+
 class WithExtra(nn.Linear):
     def get_extra_state(self) -> Any:
         return {"epoch": 1}
@@ -198,6 +212,7 @@ MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     r"does not accept a batch of x float32\[3, 1, 6, 6\]": ({"model": nn.Linear(5, 4)}, {}),
     "returns the same weight 0.weight": ({"model": lambda: SHARED}, {}),
     "changes its frozen parameter bias": ({"model": teacher}, {}),
+    "sets bias and the attribute ready": ({"model": Centred}, {}),
     "has _extra_state": ({"model": WithExtra(36, 4)}, {}),
     "weight cannot be sent": ({"model": nn.Linear(6, 4, dtype=torch.cfloat)}, {}),
     "no trainable weights": ({"model": cnn().requires_grad_(False)}, {}),

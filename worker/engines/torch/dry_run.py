@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 import numpy as np
 import torch
+from torch import nn
 
 from fluffle.base.errors import describe
 from fluffle.schemas import Experiment, Plan, UserError
@@ -75,9 +76,10 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
     """Compute the loss and the metrics of one batch. Returns the names of the metrics, as keys."""
     is_training = part == "dataset"
     batches = trainer.batches(part)
-    frozen = {k: p.clone() for k, p in trainer.model.named_parameters() if not p.requires_grad}
+    before = {key: one.detach().clone() for key, one in trainer.model.named_parameters()}
     with seeded(trainer.plan.seed), torch.set_grad_enabled(is_training):
         trainer.weights.set_mode(is_training)
+        flags = _flags_of(trainer.model)
         batch = batches.take(np.arange(_BATCH, dtype=np.int32) % len(batches))
         if is_training:
             batch = batch._replace(x=trainer.task.augment(batch.x))
@@ -100,13 +102,43 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
                     "or argmax() between the model and the loss."
                 )
             loss.backward()
-    for key, parameter in trainer.model.named_parameters():
-        if key in frozen and not torch.equal(parameter, frozen[key]):
+    _check_unchanged(trainer.model, before, flags)
+    return dict.fromkeys(trainer.objective.metrics(batch), 0.0)
+
+
+def _flags_of(model: nn.Module) -> dict[tuple[str, str], object]:
+    """Returns the plain attributes that are truth values or numbers, by layer and name."""
+    return {
+        (path, name): value
+        for path, module in model.named_modules()
+        for name, value in vars(module).items()
+        if isinstance(value, int)
+    }
+
+
+def _check_unchanged(
+    model: nn.Module, before: dict[str, torch.Tensor], flags: dict[tuple[str, str], object]
+) -> None:
+    """Raises: UserError if a batch has changed a parameter in a way that a run cannot keep.
+
+    before, flags: the parameters and the result of ``_flags_of``, both from before the batch.
+    """
+    raised = [place for place, value in _flags_of(model).items() if value != flags.get(place)]
+    for key, parameter in model.named_parameters():
+        if torch.equal(parameter, before[key]):
+            continue
+        if not parameter.requires_grad:
             raise UserError(
                 f"the model changes its frozen parameter {key}, but clients do not send frozen "
                 "parameters. Make it a buffer, with register_buffer."
             )
-    return dict.fromkeys(trainer.objective.metrics(batch), 0.0)
+        for path, name in raised:
+            if path == key.rpartition(".")[0]:
+                raise UserError(
+                    f"the model's first batch sets {key} and the attribute {name}. Clients do not "
+                    f"send attributes, so each would set {key} again. Keep {name} in a buffer, "
+                    "with register_buffer."
+                )
 
 
 def _check_outputs(trainer: TorchTrainer, part: str, outputs: object) -> None:

@@ -155,10 +155,9 @@ class TorchTrainer(ModelTrainer):
         yield last.still, rng.permutation(indices)[:of_last], True
 
     def _training_batches(self, indices: Indices) -> Iterator[tuple[int, TorchBatch]]:
-        batches = self.batches("dataset").of(indices, self.plan.training.batch_size)
-        if type(self.task).augment is TorchTask.augment:
-            return batches
-        return ((size, batch._replace(x=self.task.augment(batch.x))) for size, batch in batches)
+        for size, batch in self.batches("dataset").of(indices, self.plan.training.batch_size):
+            x = self.task.augment(batch.x)
+            yield size, batch if x is batch.x else batch._replace(x=x)
 
     def _step(self, batch: Any, size: int, context: Context) -> torch.Tensor:
         """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""

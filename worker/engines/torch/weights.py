@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -113,8 +113,8 @@ class Weights:
         self.travel = Travel(self.first, self.groups)
         self._model = model.to(device)
         self._unsent_values = [place.tensor.clone() for place in self._unsent]
-        #: Each layer's plain attributes, such as a hidden state, and what they are in a new model.
-        self._attributes = [(vars(module), vars(module).copy()) for module in model.modules()]
+        #: The layers' attributes, such as a hidden state, and what they are in a new model.
+        self._attributes = [(one, one.copy()) for one in _attributes_of(model)]
         #: The trainable weights, in the order of messages.
         self.parameters = [p.tensor for p in self._places.values() if p.tensor.requires_grad]
 
@@ -176,6 +176,15 @@ def _places_of(model: nn.Module) -> dict[int, _Place]:
             key = f"{path}.{attribute}" if path else attribute
             places.setdefault(id(tensor), _Place(key, module, attribute))
     return places
+
+
+def _attributes_of(model: nn.Module) -> Iterator[dict[str, Any]]:
+    """Yields the dicts in which the layers have their plain attributes and their buffers."""
+    for module in model.modules():
+        yield vars(module)
+        buffers = vars(module).get("_buffers")  # ``named_buffers`` leaves out those that are None
+        if isinstance(buffers, dict):
+            yield buffers
 
 
 def _name_of(place: _Place) -> str:
