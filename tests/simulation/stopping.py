@@ -9,7 +9,7 @@ from typing import Any
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment
-from fluffle.simulation.resuming import resume
+from fluffle.simulation.resuming import resumption_of
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.services.client_state import ClientStates
 
@@ -122,11 +122,13 @@ def start(
     given: Experiment, folder: Path, events: float = float("inf"), crashes: bool = False, **how: Any
 ) -> Interrupted:
     """Begin or continue a run beside the task's file. Most states do not fit into memory."""
-    run, checkpoint = resume(
+    resumption = resumption_of(
         RunContext(given, folder, code=folder.parent, clock="virtual", run_id="experiment-1")
     )
+    resumption.prepare()
     states = ClientStates(folder / "clients", memory_bytes=2000)
-    virtual = Interrupted(run, states=states, checkpoint=checkpoint, **({"slots": 2} | how))
+    how = {"slots": 2, "states": states, "checkpoint": resumption.checkpoint} | how
+    virtual = Interrupted(resumption.run, **how)
     virtual.events = events
     virtual.crashes = crashes
     return virtual

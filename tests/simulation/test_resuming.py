@@ -232,6 +232,19 @@ def test_the_time_between_checkpoints_needs_a_unit(
         run("whole")
 
 
+def test_a_start_that_is_refused_leaves_a_finished_run_finished(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = record(run("parts", versions=5).folder)
+    with pytest.raises(fl.UserError, match="cluster must be an address"):
+        fl.run(TABLES, out="parts", clock="virtual", versions=9, cluster=8786)
+    monkeypatch.setenv(EVERY, "3")
+    with pytest.raises(fl.UserError, match="not a duration"):
+        run("parts", versions=9)
+    assert record(here / "parts") == before
+    assert fl.load("parts").status == "finished"
+
+
 @pytest.mark.parametrize("lower", [{"versions": 8}, {"versions": 12, "max_minutes": 0.5}])
 def test_a_lower_limit_keeps_the_versions_after_the_checkpoint(
     here: Path, lower: dict[str, Any]

@@ -152,12 +152,15 @@ def _simulated(
     run: RunContext, placement: Placement, shared: Trainers | None, stack: ExitStack
 ) -> VirtualRun:
     """Returns the run under the virtual clock. A stopped run continues from its checkpoint."""
-    from fluffle.simulation.resuming import resume
+    from fluffle.simulation.resuming import resumption_of
+    from fluffle.simulation.schedule import chosen_interval_s
     from fluffle.simulation.virtual import VirtualRun, takes_time
     from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.engines.runtime import configure
 
-    run, checkpoint = resume(run)
+    chosen_interval_s()  # fail before the folder changes
+    resumption = resumption_of(run)
+    run = resumption.run
     if not takes_time(run.experiment):
         _log.warning(
             "Nothing takes time in this experiment, so all virtual times will be 0. Describe "
@@ -166,6 +169,7 @@ def _simulated(
     configure(placement.slots, run.experiment.training.engine)
     if (elsewhere := placement.elsewhere(run)) is not None:
         stack.callback(elsewhere.shutdown, cancel_futures=True)
+    resumption.prepare()
     return VirtualRun(
         run,
         slots=placement.slots,
@@ -173,7 +177,7 @@ def _simulated(
         # Store the clients' own models, so that they can be exported.
         states=ClientStates(run.folder / STATES) if run.experiment.keeps_models else None,
         trainers=shared.of if shared else make_trainer,
-        checkpoint=checkpoint,
+        checkpoint=resumption.checkpoint,
     )
 
 

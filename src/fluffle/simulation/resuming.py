@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -32,15 +32,44 @@ _log = logging.getLogger(__name__)
 _LIMITS = ("versions", "max_minutes", "target_accuracy", "patience")
 
 
-def resume(run: RunContext) -> tuple[RunContext, Checkpoint | None]:
-    """If the folder has an unfinished run, return it to its checkpoint, or let it begin again.
-    Returns ``run`` with the experiment of the folder's run, and the checkpoint if it is used.
+@dataclass(frozen=True)
+class Resumption:
+    """How a simulation goes on in its folder."""
+
+    #: The run, with the experiment of the folder's run.
+    run: RunContext
+    #: None: the run is new, has ended, or begins again.
+    checkpoint: Checkpoint | None = None
+    #: Why the run begins again, or "", and which version it had reached.
+    why_again: str = ""
+    version: int = 0
+
+    def prepare(self) -> None:
+        """Return the folder to its checkpoint, or let its run begin again. A finished run is then
+        unfinished, so call this method after all that may refuse the start. Raises: UserError.
+        """
+        folder = self.run.folder
+        if self.checkpoint is not None:
+            with writing(folder):
+                self.checkpoint.roll_back()
+        elif self.why_again:
+            start_over(self.run)
+            if self.version > 0:
+                _log.info(
+                    f"The run in {folder} had reached version {self.version}. It starts again from "
+                    f"the beginning, because {self.why_again}. The old results stay until the run "
+                    "has produced the same versions again."
+                )
+
+
+def resumption_of(run: RunContext) -> Resumption:
+    """Returns how this run goes on.
 
     Raises: UserError if the folder has another experiment, or if code or data have changed.
     """
     folder = run.folder
     if not (folder / LEDGER).exists():
-        return run, None
+        return Resumption(run)
     with blamed(folder), closing(_ledger_in(folder)) as ledger:
         run = replace(run, experiment=ledger.as_begun(run.experiment))
         has_changes = ledger.check_continues(run)
@@ -49,7 +78,7 @@ def resume(run: RunContext) -> tuple[RunContext, Checkpoint | None]:
         made_s = newest_version_s(ledger)
         has_ended = meta.get("status") == "finished"
         if has_ended and ledger.experiment.experiment == run.experiment.experiment:
-            return run, None
+            return Resumption(run)
     try:
         if has_changes:
             raise Unusable("its code or data have changed")
@@ -57,17 +86,8 @@ def resume(run: RunContext) -> tuple[RunContext, Checkpoint | None]:
         _check_fits(checkpoint, run, meta)
         _check_reaches(run.experiment, version, made_s)
     except Unusable as why:
-        start_over(run)
-        if version > 0:
-            _log.info(
-                f"The run in {folder} had reached version {version}. It starts again from the "
-                f"beginning, because {why}. The old results stay until the run has produced the "
-                "same versions again."
-            )
-        return run, None
-    with writing(folder):
-        checkpoint.roll_back()
-    return run, checkpoint
+        return Resumption(run, why_again=str(why), version=version)
+    return Resumption(run, checkpoint)
 
 
 def _ledger_in(folder: Path) -> Ledger:

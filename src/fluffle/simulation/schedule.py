@@ -33,7 +33,7 @@ class Schedule:
     def __init__(self, experiment: Experiment, pauses: bool) -> None:
         """pauses: as in ``RunContext``. Raises: UserError if ``EVERY`` is not a duration."""
         self._pauses = pauses
-        self._chosen_s = _chosen_s()
+        self._chosen_s = chosen_interval_s()
         self._usual_s = _BETWEEN_PAUSES_S if pauses else _USUAL_S
         limits = experiment.experiment
         self._last_but_one = limits.versions - 1
@@ -76,7 +76,8 @@ class Schedule:
         self._due = self._saved_at + wait_s
 
 
-def _chosen_s() -> float | None:
+def chosen_interval_s() -> float | None:
+    """Returns the time that ``EVERY`` sets, or None. Raises: UserError."""
     text = os.environ.get(EVERY)
     try:
         return seconds_of(text) if text else None
