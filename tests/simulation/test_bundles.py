@@ -58,15 +58,6 @@ def test_trainings_begin_early_only_if_no_other_can_join_them(pool):
     assert bundles.wait(first) == "ab"
 
 
-def test_a_new_version_begins_the_trainings_of_the_earlier_one(pool):
-    bundles = Bundles(pool, jobs(lambda whats: ["".join(whats)] * len(whats)), lanes=8)
-    old = [bundles.submit(2.0, 1, name) for name in "ab"]
-    bundles.begin()
-    new = bundles.submit(3.0, 2, "c")
-    assert bundles.wait(old[0]) == "ab"
-    assert new.bundle is None  # so others can still join it
-
-
 def test_one_that_fails_fails_alone(pool: Pool) -> None:
     def work(whats: Sequence[int]) -> list[Any]:
         return [ValueError("no") if what == 1 else what for what in whats]

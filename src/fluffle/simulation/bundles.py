@@ -2,12 +2,11 @@
 step.
 
 Virtual events decide which trainings share a step. The real clock has no effect on this. Trainings
-are collected until a new version comes, or the event loop waits for the result of one of them. At
-this moment, all collected trainings become bundles, in the order in which they are due. All
-trainings of a bundle have the same plan, base and shape. A bundle has at most as many trainings as
-the engine has lanes::
+are collected until the event loop waits for the result of a collected training. At this moment, all
+collected trainings become bundles, in the order in which they are due. All trainings of a bundle
+have the same plan, base and shape. A bundle has at most as many trainings as the engine has lanes::
 
-    submit ─> collected ─(a version, or the loop waits)─> bundled: a job of the pool ─> waited for
+    submit ─> collected ─(the loop waits for any of them)─> bundled: a job of the pool ─> waited for
 """
 
 from __future__ import annotations
@@ -67,16 +66,6 @@ class Bundles:
         self._gathered.append(member)
         return member
 
-    def begin(self) -> None:
-        """Begin all collected trainings."""
-        by_key: dict[Hashable, list[BundledTraining]] = {}
-        for member in sorted(self._gathered, key=lambda one: one.due):
-            by_key.setdefault(member.key, []).append(member)
-        self._gathered.clear()
-        for members in by_key.values():
-            for start in range(0, len(members), self._lanes):
-                self._hand_over(members[start : start + self._lanes])
-
     def begin_if_due(self, time: float) -> None:
         """Begin all collected trainings if the loop will wait for one of them at this time.
 
@@ -84,7 +73,7 @@ class Bundles:
         bundles are the same as without this call.
         """
         if any(member.due <= time for member in self._gathered):
-            self.begin()
+            self._bundle()
 
     def regroup(self, members: list[BundledTraining], size: int) -> None:
         """Begin collected trainings that were in one bundle of this size before a stop. Repetitions
@@ -127,9 +116,18 @@ class Bundles:
     def _bundle_of(self, member: BundledTraining) -> Bundle:
         """Returns the training's bundle. If it has none, all collected trainings get bundles."""
         if member.bundle is None:
-            self.begin()
+            self._bundle()
         assert member.bundle is not None
         return member.bundle
+
+    def _bundle(self) -> None:
+        by_key: dict[Hashable, list[BundledTraining]] = {}
+        for member in sorted(self._gathered, key=lambda one: one.due):
+            by_key.setdefault(member.key, []).append(member)
+        self._gathered.clear()
+        for members in by_key.values():
+            for start in range(0, len(members), self._lanes):
+                self._hand_over(members[start : start + self._lanes])
 
     def _hand_over(self, members: list[BundledTraining], size: int = 0) -> None:
         whats = [member.what for member in members]

@@ -176,8 +176,6 @@ class Clients:
             self._log.note("stopped", client=client, turn=number, version=version)
             turn.replies.clear()  # the turn fetches a model, as at its beginning
             self._go_on(turn, TooOld())
-        if not model.final:
-            self.trainings.begin()  # no later training has the earlier base, so none can join
 
     def will_stop(self, client: str, version: int) -> bool:
         """Returns True if the client must stop its training: this new version makes the training's

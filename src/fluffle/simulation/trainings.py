@@ -72,13 +72,8 @@ class Trainings:
             lambda: job.done,
         )
 
-    def begin(self) -> None:
-        """As ``Bundles.begin``. Trainings without a bundle have begun anyway."""
-        if self._bundles is not None:
-            self._bundles.begin()
-
     def begin_if_due(self, time: float) -> None:
-        """As ``Bundles.begin_if_due``."""
+        """As ``Bundles.begin_if_due``. Trainings without a bundle have begun anyway."""
         if self._bundles is not None:
             self._bundles.begin_if_due(time)
 
