@@ -125,17 +125,17 @@ class Counting(ThreadPoolExecutor, Elsewhere):
         return super().submit(function, jobs)
 
 
-def behind_a_gate(pool, makers, length=0.0):
-    """Submits these jobs while the slot is busy, and then lets the slot work."""
+def behind_a_gate(pool, makers):
+    """Submits these jobs of a round while the slot is busy, and then lets the slot work."""
     gate = threading.Event()
-    first = pool.submit(0.0, lambda: lambda trainers: gate.wait(), length)
-    jobs = [pool.submit(due, make, length) for due, make in enumerate(makers, 1)]
+    first = pool.submit(0.0, lambda: lambda trainers: gate.wait(), 1)
+    jobs = [pool.submit(due, make, 1) for due, make in enumerate(makers, 1)]
     gate.set()
     pool.wait(first)
     return jobs
 
 
-def test_short_jobs_share_calls_but_not_their_errors():
+def test_short_jobs_of_a_round_share_calls_but_not_their_errors():
     def make(number):
         if number == 40:
             raise OSError("the state is lost")

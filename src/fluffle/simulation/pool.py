@@ -6,9 +6,9 @@ Each job stores the virtual time at which its result is due. A result is as larg
 the job for which the event loop is waiting may start. A training is a function of its inputs, so
 its result does not depend on the slot or on the time.
 
-To hand a job to a slot and take its result can cost a fifth of a short training. So a slot gets
-several short jobs in one call. The calls get smaller when few jobs wait, so that all slots end at
-about the same time.
+To hand a job to a slot and take its result can cost a fifth of a short training. So in a round,
+a slot gets several short jobs in one call. The calls get smaller when few jobs wait, so that all
+slots end at about the same time. Outside a round, such calls would delay the urgent jobs.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ class PoolJob(Generic[T]):
         self.make = make
         self.length = length
         self.stays = stays
+        #: Whether the job may be in one call with others.
+        self.shares = bool(length) and not stays
         self.result: T | None = None
         self.error: BaseException | None = None
         self.begun = False
@@ -76,8 +78,7 @@ class Pool:
         #: Jobs that have begun are removed when they come first.
         self._by_due: list[tuple[float, int, PoolJob[Any]]] = []
         self._by_length: list[tuple[float, float, int, PoolJob[Any]]] = []
-        #: The number and the total length of the jobs that wait.
-        self._waiting = 0
+        #: The total length of the jobs that wait.
         self._length = 0.0
         #: The average duration of recent jobs, in seconds.
         self._usual_s = _CALL_S
@@ -104,15 +105,14 @@ class Pool:
 
         due: the virtual time at which the result is needed. The job with the earliest time runs
             first.
-        length: how long the job takes compared with other jobs, such as its number of examples. If
-            a job is as long as a slot's share of all waiting jobs, it runs first. Default: the
-            job runs neither earlier nor later than its time says.
+        length: for a job of a round, how long it takes compared with other jobs, such as its number
+            of examples. If a job is as long as a slot's share of all waiting jobs, it runs first.
+            Default: the job runs neither earlier nor later than its time says.
         stays: whether the job must run in this process.
         """
         job = PoolJob(make, length, stays)
         with self._changed:
             self._number += 1
-            self._waiting += 1
             heapq.heappush(self._by_due, (due, self._number, job))
             if length:
                 heapq.heappush(self._by_length, (-length, due, self._number, job))
@@ -221,27 +221,23 @@ class Pool:
         return self._elsewhere.ahead if self._elsewhere and may_wait else 0
 
     def _call_with(self, first: PoolJob[Any]) -> list[PoolJob[Any]]:
-        """Begin this job, and those that share its call. Returns them. Together they are at most
-        half of a slot's share of the waiting jobs.
+        """Begin this job, and those of its round that share its call. Returns them. Together they
+        are at most half as long as a slot's share of the waiting jobs.
         """
-        parts = 2 * self.slots
         by_time = int(_CALL_S / max(self._usual_s, _CALL_S / _MOST_IN_CALL))
         by_backlog = (self._backlog - self._uncollected) // self.slots
-        count = 1 if first.stays else min(by_time, by_backlog, self._waiting // parts)
-        room = self._length / parts - first.length
+        count = min(by_time, by_backlog) if first.shares else 1
+        room = self._length / (2 * self.slots) - first.length
         self._begin(first)
         jobs = [first]
-        while len(jobs) < count and (job := self._first()) and not job.stays:
+        while len(jobs) < count and (job := self._first()) and job.shares and job.length <= room:
             room -= job.length
-            if job.length and room < 0:
-                break
             self._begin(job)
             jobs.append(job)
         return jobs
 
     def _begin(self, job: PoolJob[Any]) -> None:
         job.begun = True
-        self._waiting -= 1
         self._length -= job.length
 
     def _first(self) -> PoolJob[Any] | None:
