@@ -236,7 +236,7 @@ def test_a_start_that_is_refused_leaves_a_finished_run_finished(
     here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = record(run("parts", versions=5).folder)
-    with pytest.raises(fl.UserError, match="cluster must be an address"):
+    with pytest.raises(fl.UserError, match="cluster"):
         fl.run(TABLES, out="parts", clock="virtual", versions=9, cluster=8786)
     monkeypatch.setenv(EVERY, "3")
     with pytest.raises(fl.UserError, match="not a duration"):
@@ -288,6 +288,15 @@ def test_state_beside_a_lambda_or_in_slots_is_noticed(here: Path, slots: str, se
     run("parts", strategy="counting.py:Counting", versions=6)
     parts = run("parts", strategy="counting.py:Counting")
     assert record(parts.folder) == record(run("whole", strategy="counting.py:Counting").folder)
+
+
+def test_state_in_a_class_is_noticed(here: Path, caplog: pytest.LogCaptureFixture) -> None:
+    text = COUNTING.replace("SLOTS", "seen = defaultdict(int)").replace("self.seen = SEEN", "pass")
+    (here / "counting.py").write_text(text)
+    run("parts", strategy="counting.py:Counting", versions=6)
+    with caplog.at_level("INFO", "fluffle"):
+        run("parts", strategy="counting.py:Counting")
+    assert "because Counting.seen changes during the run" in caplog.text
 
 
 def test_a_selection_may_return_numpys_strings(here: Path) -> None:

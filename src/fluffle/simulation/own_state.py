@@ -9,7 +9,9 @@ from __future__ import annotations
 import hashlib
 import io
 import pickle
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import FunctionType
 from typing import Any
@@ -22,22 +24,33 @@ from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.triggers.registry import make_trigger
 
 
-def changed_attribute(coordinator: Coordinator, code: Path) -> str | None:
-    """Returns ``Class.attribute`` if the run has changed an attribute that a new object would not
-    have again; otherwise None. code: the folder of the user's files.
-    """
-    experiment = coordinator.experiment
-    pairs: list[tuple[Any, Any]] = [(coordinator._trigger, make_trigger(experiment, code))]
-    if not learns(selection := coordinator._selector._selection):
-        pairs.append((selection, make_selection(experiment, code)))
-    if (strategy := _users_own(coordinator._strategy)) is not None:
-        pairs.append((strategy, _users_own(make_strategy(experiment, code))))
-    for used, new in pairs:
-        at_first = _hashes(new)
-        for name, digest in _hashes(used).items():
-            if at_first.get(name) != digest:
-                return f"{type(used).__name__}.{name}"
-    return None
+class OwnState:
+    """Watches the users' objects in a coordinator, and their classes."""
+
+    def __init__(self, coordinator: Coordinator, code: Path) -> None:
+        """Call this before the run works. code: the folder of the user's files."""
+        experiment = coordinator.experiment
+        #: Each object, and a function that makes a new one.
+        self._watched: list[tuple[Any, Callable[[], Any]]] = [
+            (coordinator._trigger, partial(make_trigger, experiment, code))
+        ]
+        if not learns(selection := coordinator._selector._selection):
+            self._watched.append((selection, partial(make_selection, experiment, code)))
+        if (strategy := _users_own(coordinator._strategy)) is not None:
+            self._watched.append((strategy, lambda: _users_own(make_strategy(experiment, code))))
+        self._of_classes = [_hashes(_of_class(type(used))) for used, _ in self._watched]
+
+    def changed_attribute(self) -> str | None:
+        """Returns ``Class.attribute`` if the run has changed an attribute that a new start would
+        not have again; otherwise None.
+        """
+        for (used, make), of_class in zip(self._watched, self._of_classes, strict=True):
+            now = _hashes(_of_class(type(used)) | _attributes(used))
+            at_first = of_class | _hashes(_attributes(make()))
+            for name, digest in now.items():
+                if at_first.get(name) != digest:
+                    return f"{type(used).__name__}.{name}"
+        return None
 
 
 def _users_own(strategy: Any) -> Any:
@@ -47,10 +60,10 @@ def _users_own(strategy: Any) -> Any:
     return None if strategy is None else strategy.strategy
 
 
-def _hashes(made: object) -> dict[str, bytes]:
+def _hashes(attributes: dict[str, Any]) -> dict[str, bytes]:
     """Returns a hash of each attribute. The pickles are only hashed, and never loaded."""
     found = {}
-    for name, value in _attributes(made).items():
+    for name, value in attributes.items():
         with suppress(Exception):  # such as an open file
             content = io.BytesIO()
             _Pickler(content).dump(value)
@@ -63,6 +76,16 @@ def _attributes(made: object) -> dict[str, Any]:
     state: Any = object.__getstate__(made)
     parts = state if isinstance(state, tuple) else (state,)
     return {name: value for part in parts if part for name, value in part.items()}
+
+
+def _of_class(kind: type) -> dict[str, Any]:
+    """Returns the attributes of a class and its bases, without Python's own."""
+    return {
+        name: value
+        for base in reversed(kind.__mro__)
+        for name, value in vars(base).items()
+        if not name.startswith("__")
+    }
 
 
 class _Pickler(pickle.Pickler):

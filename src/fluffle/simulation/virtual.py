@@ -35,7 +35,7 @@ from fluffle.simulation.checkpoints import About, Checkpoint, save
 from fluffle.simulation.clients import Clients, bundles_of, bytes_in_flight
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
-from fluffle.simulation.own_state import changed_attribute
+from fluffle.simulation.own_state import OwnState
 from fluffle.simulation.pool import Pool
 from fluffle.simulation.port import DirectPort
 from fluffle.simulation.schedule import Schedule
@@ -154,6 +154,8 @@ class VirtualRun:
             next_timer=lambda: self.service.call_at,
         )
         self._arrivals.watch(self._clients, self.service)
+        if (coordinator := self.service.coordinator) is not None:
+            self._own_state = OwnState(coordinator, self._code)
 
     def _close(self, pool: Pool) -> None:
         pool.close()
@@ -274,7 +276,7 @@ class VirtualRun:
             version=coordinator.version,
             virtual_s=self.clock.now,
             wall_s=self.earlier_s + began - self._started,
-            own_state=changed_attribute(coordinator, self._code),
+            own_state=self._own_state.changed_attribute(),
         )
         try:
             save(self._folder, about, value, self._states, (coordinator.run, coordinator.plan))
