@@ -135,7 +135,7 @@ class SlotProcesses:
         weights = spec(make_slot_trainer(plan).initial())  # this process reports a task's mistakes
         count = min(self._count, room_for_processes(engine_for(plan)))
         if not count:
-            _warn_of_turns("the memory has no room for another process")
+            warn_of_turns("the memory has no room for another process")
             return
         try:
             self._executor = processes_with_task(
@@ -147,7 +147,7 @@ class SlotProcesses:
                 common=(_Base,),
             )
         except UserError as error:
-            _warn_of_turns(error)
+            warn_of_turns(error)
         if self._works():
             _log.info(f"The slots train in {count} processes.")
 
@@ -158,7 +158,7 @@ class SlotProcesses:
         try:
             self._executor.submit(os.getpid).result()
         except Broken as error:
-            _warn_of_turns(error)
+            warn_of_turns(error)
             self._executor.shutdown(cancel_futures=True)
             self._executor = None
         return self._executor is not None
@@ -203,7 +203,8 @@ def _trainers_classes(plan: Plan) -> list[str]:
     return [task, plan.partition.kind, plan.training.algorithm or ""]
 
 
-def _warn_of_turns(why: UserError | str) -> None:
+def warn_of_turns(why: UserError | str) -> None:
+    """Tell the user why the slots cannot train in processes."""
     _log.warning(f"The slots train one after the other, and use only one core: {why}")
 
 

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.errors import describe
+from fluffle.plugins.code_files import GIVEN, comments_on
 from fluffle.schemas import UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import Nested, Tensor
@@ -171,8 +172,7 @@ def torch_task(
         )
 
     def made(self: TorchTask) -> nn.Module:
-        is_module = hasattr(model, "state_dict") and not inspect.isclass(model)
-        return _copy_of(model) if is_module else model()
+        return _copy_of(model) if _is_module(model) else model()
 
     functions = {
         "loss": loss,
@@ -191,6 +191,7 @@ def torch_task(
         "test": lambda self: test,
         "metrics": metrics,
         "mixed_precision": mixed_precision,
+        GIVEN: _as_text(model, loss, mixed_precision),
     }
     own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}
     if owners is not None:
@@ -202,7 +203,38 @@ def torch_task(
     return type("TorchTask", (TorchTask,), own)
 
 
-def _copy_of(model: nn.Module) -> nn.Module:
+def _is_module(given: object) -> bool:
+    return hasattr(given, "state_dict") and not inspect.isclass(given)
+
+
+def _as_text(model: Any, loss: Any, precision: Precision | None) -> str:
+    """Describes what the text of the task's functions does not show, so that a run that continues
+    notices another layer or loss.
+    """
+    texts = [f"mixed_precision: {precision}"]
+    kinds = [model] if inspect.isclass(model) else []
+    for module in filter(_is_module, (model, loss)):
+        texts.append(repr(module))
+        kinds += map(type, module.modules())
+    if _is_module(loss):  # its text has no settings
+        settings = {key: v for key, v in vars(loss).items() if isinstance(v, int | float | str)}
+        texts.append(repr(settings | {"training": None} | dict(loss.named_buffers())))
+    return comments_on(texts, kinds)
+
+
+def _copy_of(model: Any) -> nn.Module:
+    """Raises: UserError if there is no copy that trains as the model does."""
+    places = set()
+    for key, parameter in model.named_parameters():
+        has_values = not getattr(parameter, "materialize", None) and parameter.numel() > 0
+        place = parameter.data_ptr() if has_values else key
+        if place in places or getattr(parameter, "_backward_hooks", None):
+            lost = "its shared memory" if place in places else "its hook"
+            raise UserError(
+                f"in a copy of the model, {key} would lose {lost}. Give torch_task a function that "
+                "makes the model."
+            )
+        places.add(place)
     try:
         return copy.deepcopy(model)
     except (RuntimeError, TypeError) as error:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import inspect
+import re
 import site
 import sys
 import warnings
@@ -22,6 +23,8 @@ from fluffle.plugins import user_code
 
 #: The bytes of files, by their paths in the experiment's folder, such as ``layers/attention.py``.
 CodeFiles = dict[str, bytes]
+#: If a function has made a class from a user's objects, this attribute has ``comments_on`` them.
+GIVEN = "_given_as_text"
 
 
 def files_of(names: Iterable[str], folder: Path) -> CodeFiles:
@@ -81,12 +84,21 @@ def imported_from(folder: Path, files: Iterable[str]) -> Iterator[None]:
         sys.modules.update(modules)  # type: ignore[arg-type]
 
 
+def comments_on(texts: Iterable[str], kinds: Iterable[type]) -> str:
+    """Returns these texts, and the source of the user's classes among ``kinds``, as comments.
+    Addresses are left out, because they differ in each process.
+    """
+    own = {_source_of(kind) for kind in set(kinds) if not _is_installed(kind.__module__)}
+    text = re.sub(r" at 0x[0-9a-fA-F]+", "", "\n".join([*texts, *sorted(own)]))
+    return "".join(f"# {line}\n" for line in text.splitlines())
+
+
 def _files_of_class(kind: type) -> CodeFiles:
     """Returns the source text of a class that was passed as an object. If the class was imported
     from a user's module, the result also has that module's files.
     """
     files: CodeFiles = {}
-    if text := _source_of(kind):
+    if text := _source_of(kind) + vars(kind).get(GIVEN, ""):
         files[f"{kind.__name__}.py"] = text.encode()
     module = sys.modules.get(kind.__module__)
     is_imported = kind.__module__ != "__main__" and getattr(module, kind.__name__, None) is kind

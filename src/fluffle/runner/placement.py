@@ -102,8 +102,15 @@ class Placement:
         if not (self.workers or needs_processes or self.cluster is not None):
             return None
         from fluffle.simulation.spread import spread
+        from fluffle.worker.services.slot_processes import warn_of_turns
 
-        return spread(run, self.slots, self.cluster)
+        try:
+            return spread(run, self.slots, self.cluster)
+        except UserError as error:
+            if self.workers or self.cluster is not None:
+                raise
+            warn_of_turns(error)
+            return None
 
     def connect(self, experiment: Experiment, node: Path, stack: ExitStack) -> tuple[Broker, str]:
         """Returns the broker and its URL ("" if embedded). Raises: UserError.

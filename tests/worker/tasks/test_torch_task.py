@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -85,7 +85,7 @@ def test_a_list_of_labels_saves_reading_every_item() -> None:
     items = Items(targets=Y.tolist())
     task = trainer_of(fl.torch_task(cnn, items, TEST)).task
     assert examples_of(task, "dataset").y.tolist() == Y.tolist()
-    assert items.reads < 30
+    assert items.reads < len(X) / 2
 
 
 def test_a_random_split_is_the_same_in_every_process() -> None:
@@ -200,6 +200,18 @@ def flat(outputs: int, *more: Any) -> Any:
     return nn.Sequential(nn.Flatten(), nn.Linear(36, outputs), *more)
 
 
+def masked() -> Any:
+    model = flat(4)
+    model[1].weight.register_hook(torch.zeros_like)
+    return model
+
+
+def transposed() -> Any:
+    model = flat(4, nn.Linear(4, 36), nn.Linear(36, 4))
+    model[2].weight = nn.Parameter(model[1].weight.t())
+    return model
+
+
 SHARED = cnn()
 MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "is a DataLoader": ({"train": DataLoader(Items())}, {}),
@@ -213,6 +225,10 @@ MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "returns the same weight 0.weight": ({"model": lambda: SHARED}, {}),
     "changes its frozen parameter bias": ({"model": teacher}, {}),
     "sets bias and the attribute ready": ({"model": Centred}, {}),
+    "1.weight would lose its hook": ({"model": masked()}, {}),
+    "2.weight would lose its shared memory": ({"model": transposed()}, {}),
+    "comes from another model": ({"step": lambda model, batch: SHARED(batch[0]).mean()}, {}),
+    "collate has no effect": ({"collate": list}, {}),
     "has _extra_state": ({"model": WithExtra(36, 4)}, {}),
     "weight cannot be sent": ({"model": nn.Linear(6, 4, dtype=torch.cfloat)}, {}),
     "no trainable weights": ({"model": cnn().requires_grad_(False)}, {}),
@@ -361,3 +377,88 @@ def test_the_log_names_pytorch_for_a_task_in_a_file(tmp_path: Path, said: list[s
     keys = {"clients": 3, "versions": 1, "engine": "auto", **QUICK}
     fl.run(task="mine.py:Mine", code=tmp_path, out=tmp_path / "run", **keys)
     assert "training.engine = 'auto': torch (the task is a TorchTask)" in said
+
+
+def test_a_step_gets_a_mask_as_truth_values() -> None:
+    def step(model: Any, batch: Any) -> Any:
+        x, y, mask = batch
+        assert mask.dtype == torch.bool
+        return nn.functional.cross_entropy(model(x)[mask], y[mask])
+
+    items = Items(lambda x, y: (x, y, torch.tensor(True)))
+    trainer = trainer_of(fl.torch_task(cnn, items, items, step=step))
+    assert trainer.train(trainer.initial(), Job("0", 1)).metrics["loss"] > 0
+
+
+class Outputs(NamedTuple):
+    logits: Any
+    aux_logits: Any
+
+
+class TwoHeads(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.main = flat(4)
+        self.aux = flat(4)
+
+    def forward(self, x: Any) -> Outputs:
+        return Outputs(self.main(x), self.aux(x))
+
+
+def both_heads(outputs: Outputs, y: Any) -> Any:
+    return nn.functional.cross_entropy(outputs.logits + outputs.aux_logits, y)
+
+
+@pytest.mark.parametrize("loss", [None, both_heads])
+def test_an_own_loss_gets_all_outputs(loss: Any) -> None:
+    trainer = trainer_of(fl.torch_task(TwoHeads, DATA, TEST, loss=loss))
+    base = trainer.initial()
+    trained = trainer.train(base, Job("0", 1)).tensors
+    moved = {name.split("/")[1][:3] for name in base if (trained[name] != base[name]).any()}
+    assert moved == ({"mai", "aux"} if loss else {"mai"})
+
+
+def test_a_generator_that_no_seed_reaches_gets_a_warning(said: list[str]) -> None:
+    rng = np.random.default_rng(0)
+    trainer_of(fl.torch_task(cnn, DATA, TEST, augment=lambda x: x + torch.rand(())))
+    assert not any("generator of their own" in line for line in said)
+    trainer_of(fl.torch_task(cnn, DATA, TEST, augment=lambda x: x + rng.random()))
+    assert any("generator of their own" in line for line in said)
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"optimizer": "sgd", "optimizer_parameters": {"clipvalue": 0.01}}]
+)
+def test_sparse_gradients_train_as_dense_ones(settings: Any) -> None:
+    words = torch.stack([Y, Y + 4], 1), Y
+
+    def trained(sparse: bool) -> Any:
+        task = fl.torch_task(lambda: nn.EmbeddingBag(8, 4, sparse=sparse), words, words)
+        trainer = trainer_of(task, **settings)
+        return trainer.train(trainer.initial(), Job("0", 1)).tensors["trainable/weight"]
+
+    np.testing.assert_allclose(trained(True), trained(False), atol=1e-6)
+
+
+def test_a_run_notices_another_layer_or_loss(tmp_path: Path) -> None:
+    def run(activation: Any, smoothing: float = 0.0) -> fl.Run:
+        loss = nn.CrossEntropyLoss(label_smoothing=smoothing)
+        task = fl.torch_task(flat(4, activation), DATA, TEST, loss=loss)
+        where = {"clock": "virtual", "slots": 1, "out": tmp_path / "run", "progress": False}
+        return fl.run(task=task, clients=2, versions=1, **where)
+
+    assert run(nn.ReLU()).loss == run(nn.ReLU()).loss
+    for changes in ((nn.Tanh(),), (nn.ReLU(), 0.1)):
+        with pytest.raises(fl.UserError, match=r"accept.changes"):
+            run(*changes)
+
+
+def test_a_simulation_trains_a_model_that_cannot_be_sent(tmp_path: Path, said: list[str]) -> None:
+    model = flat(4)
+    nn.utils.parametrizations.weight_norm(model[1])
+    run = fl.run(
+        task=fl.torch_task(model, DATA, TEST), clients=2, versions=8, learning_rate=0.05,
+        clock="virtual", slots=2, out=tmp_path / "run", progress=False,
+    )  # fmt: skip
+    assert run.accuracy > 0.8
+    assert any("one after the other" in line for line in said)

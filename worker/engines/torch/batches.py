@@ -127,6 +127,8 @@ class Batches:
         """PyTorch's losses take classes only as int64, and numbers as float32 or float64."""
         if tensor.is_floating_point():
             dtype = torch.float64 if self._dtype == torch.float64 else torch.float32
+        elif tensor.dtype == torch.bool and type(self._task).step is not TorchTask.step:
+            dtype = torch.bool  # it may be a mask, which as integers would select other rows
         else:
             dtype = torch.int64
         return tensor.to(self._device, dtype)

@@ -18,15 +18,18 @@ from fluffle.worker.checks.labels import check_arrays
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.weights import new_model
 from fluffle.worker.tasks.global_generators import seeded
-from fluffle.worker.tasks.structure import is_structured, named_leaves
+from fluffle.worker.tasks.structure import is_structured, leaves, named_leaves
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch_task import part_read
+from fluffle.worker.tasks.torch_task import TorchTask, part_read
 
 #: The size of the tried batch. With 2 examples, a wrong axis could pass as 2 classes.
 _BATCH = 3
+#: The size of the batch that is made twice. A random flip leaves fewer examples equal by chance.
+_COMPARED = 16
 
 #: The tasks that this process has tried.
 _tried: WeakSet[Task] = WeakSet()
@@ -53,10 +56,13 @@ def _try_out(trainer: TorchTrainer, parts: Sequence[str], experiment: Experiment
         check_metrics(_try_batch(trainer, part), experiment)
         _warn_of_softmax(trainer, part)
     has_test = "test" in parts
+    has_inputs = all(part_read(task, part).items is None for part in parts)
+    if has_test and has_inputs:
+        _refuse_own_collate(task)
     # A sweep warns only once. Workers do not repeat what was said before the run.
     if log.isEnabledFor(logging.WARNING) and (has_test or not task.clients):
-        has_inputs = all(part_read(task, part).items is None for part in parts)
         doubt_without_model(task, has_test, has_inputs, trainer.objective.takes_classes)
+        _warn_of_own_generator(trainer)
     _tried.add(task)
 
 
@@ -70,6 +76,32 @@ def _check_is_new(trainer: TorchTrainer) -> None:
                 f"model() returns the same weight {key} at each call, so one training would change "
                 "the start of another. Make the layers in model(), or use copy.deepcopy."
             )
+
+
+def _refuse_own_collate(task: TorchTask) -> None:
+    if getattr(task.collate, "__func__", None) is not TorchTask.collate:
+        raise UserError(
+            "collate has no effect, because the examples are arrays or a TensorDataset, which "
+            "Fluffle cuts into batches itself. Use augment or preprocess instead."
+        )
+
+
+def _warn_of_own_generator(trainer: TorchTrainer) -> None:
+    """Warn if the seed does not decide what a training batch contains."""
+    batches = trainer.batches("dataset")
+
+    def inputs() -> list[bytes]:
+        with seeded(trainer.plan.seed):
+            batch = batches.take(np.arange(_COMPARED, dtype=np.int32) % len(batches))
+            x = trainer.task.augment(batch.x)
+        tensors = [one for one in leaves(x) if isinstance(one, torch.Tensor)]
+        return [view_of(one.to_dense()).tobytes() for one in tensors]
+
+    if inputs() != inputs():
+        log.warning(
+            "the training examples or their augmentation use a random generator of their own, so "
+            "this run cannot be repeated exactly. Use the global generators, such as torch.rand."
+        )
 
 
 def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
@@ -102,6 +134,12 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
                     "or argmax() between the model and the loss."
                 )
             loss.backward()
+            if all(parameter.grad is None for parameter in trainer.model.parameters()):
+                raise UserError(
+                    "the loss comes from another model than the one that clients train. In step(), "
+                    "call the argument model. If you have replaced forward(), give torch_task a "
+                    "function that makes the model."
+                )
     _check_unchanged(trainer.model, before, flags)
     return dict.fromkeys(trainer.objective.metrics(batch), 0.0)
 

@@ -52,6 +52,7 @@ class Objective:
         self.has_step = type(task).step is not TorchTask.step
         self._loss = _loss_of(task, device)
         kind = type(self._loss) if isinstance(self._loss, nn.Module) else self._loss
+        self._has_own_loss = not str(getattr(kind, "__module__", "")).startswith("torch.")
         self._threshold = _THRESHOLDS.get(kind)
         #: Whether the loss takes one output for each class, and the number of the true class.
         self.takes_classes = kind in _OF_CLASSES and not self.has_step
@@ -72,6 +73,8 @@ class Objective:
         if not self.has_step:
             outputs = _called(self._model, x)
             if isinstance(outputs, torch.Tensor):
+                return outputs
+            if isinstance(outputs, tuple) and self._has_own_loss:  # it may use auxiliary outputs
                 return outputs
             return getattr(outputs, "logits", outputs)  # as in transformers
         stepped = self._task.step(self._model, batch.as_given(x))
