@@ -110,7 +110,7 @@ Start = Callable[..., Started]
 def version(folder: Path) -> int:
     """The newest version in a run folder that somebody else writes; -1 if there is none."""
     try:
-        with sqlite3.connect(f"file:{folder / 'ledger.sqlite'}?mode=ro", uri=True) as db:
+        with closing(sqlite3.connect(f"file:{folder / 'ledger.sqlite'}?mode=ro", uri=True)) as db:
             return int(db.execute("SELECT COALESCE(MAX(version), -1) FROM versions").fetchone()[0])
     except sqlite3.Error:
         return -1
