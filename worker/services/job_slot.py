@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from fluffle.base.logs import Lines
 from fluffle.executors.errors import AtBreakpoint
@@ -19,6 +19,8 @@ from fluffle.schemas import Plan
 from fluffle.worker.engines.hardware import device_in_use
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.training.interface import LocalTrainer
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 MakeTrainer = Callable[[Plan], LocalTrainer]
@@ -38,6 +40,31 @@ class Done(Generic[T]):
     device: str | None = None
     #: What another process would have logged. The run's process logs each text once.
     warnings: Sequence[str] = ()
+
+
+class Reports:
+    """Takes what slots report besides their results. Thread-safe."""
+
+    def __init__(self) -> None:
+        #: The devices on which the slots have worked.
+        self.devices: frozenset[str] = frozenset()
+        self._warned: set[str] = set()
+        self._lock = threading.Lock()
+
+    def take(self, done: Done[Any]) -> None:
+        """Note the slot's device, and log each warning that no slot has given before."""
+        with self._lock:
+            if done.device is not None and done.device not in self.devices:
+                self.devices |= {done.device}
+            for warning in done.warnings:
+                if warning not in self._warned:
+                    self._warned.add(warning)
+                    _log.warning("%s", warning)
+
+    def forget_warnings(self) -> None:
+        """Let the next run log its warnings again."""
+        with self._lock:
+            self._warned.clear()
 
 
 def open_slot(make_trainer: MakeTrainer, is_elsewhere: bool = False) -> None:

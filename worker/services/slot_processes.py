@@ -26,7 +26,14 @@ from fluffle.schemas.provenance import DataDescription
 from fluffle.schemas.tensors import Spec, misfit, spec
 from fluffle.worker.engines.registry import engine_for, make_slot_trainer
 from fluffle.worker.engines.room import room_for_processes
-from fluffle.worker.services.job_slot import Done, Trainers, breakpoints_noted, do, open_slot
+from fluffle.worker.services.job_slot import (
+    Done,
+    Reports,
+    Trainers,
+    breakpoints_noted,
+    do,
+    open_slot,
+)
 from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.description import describe
@@ -54,15 +61,18 @@ class SlotProcesses:
     def __init__(self, count: int) -> None:
         """count: the most processes. With 1, the slots train in this process."""
         self._count = count
-        #: The devices on which the processes have trained.
-        self.devices: frozenset[str] = frozenset()
+        self._reports = Reports()
         #: Guards all that follows.
         self._lock = threading.Lock()
         #: The base of the newest training; None before a plan's first training.
         self._base: _Base | None = None
         #: None if the slots must train this plan themselves.
         self._executor: Elsewhere | None = None
-        self._warned: set[str] = set()
+
+    @property
+    def devices(self) -> frozenset[str]:
+        """The devices on which the processes have trained."""
+        return self._reports.devices
 
     def trainer(self, plan: Plan) -> LocalTrainer:
         """Returns the trainer of one slot. Raises: UserError."""
@@ -113,13 +123,7 @@ class SlotProcesses:
             return self._executor.submit(do, partial(_train, self._base, job, stop_file))
 
     def _result_of(self, done: Done[TrainingResult], seconds: float) -> TrainingResult | None:
-        with self._lock:
-            if done.device is not None:
-                self.devices |= {done.device}
-            for warning in done.warnings:
-                if warning not in self._warned:
-                    self._warned.add(warning)
-                    _log.warning("%s", warning)
+        self._reports.take(done)
         if isinstance(done.error, AtBreakpoint):  # this process has the terminal or the notebook
             return None
         if done.error is not None:
@@ -168,7 +172,7 @@ class SlotProcesses:
             self._executor.shutdown()
         self._executor = None
         self._base = None
-        self._warned.clear()
+        self._reports.forget_warnings()
 
 
 class ProcessTrainer:

@@ -14,7 +14,6 @@ slots end at about the same time. Outside a round, such calls would delay the ur
 from __future__ import annotations
 
 import heapq
-import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -23,9 +22,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from fluffle.executors.errors import AtBreakpoint
 from fluffle.executors.interface import Elsewhere
-from fluffle.worker.services.job_slot import Done, MakeTrainer, Trainers, do, open_slot
-
-_log = logging.getLogger(__name__)
+from fluffle.worker.services.job_slot import Done, MakeTrainer, Reports, Trainers, do, open_slot
 
 T = TypeVar("T")
 #: Returns a job. The pool calls it only when the job begins, so that the jobs that wait hold no
@@ -71,7 +68,7 @@ class Pool:
         self._elsewhere = elsewhere
         self._executor: Executor = elsewhere or self._here
         self._backlog = backlog
-        self._warned: set[str] = set()
+        self.reports = Reports()
         #: Guards all that follows, and wakes the event loop when its job is done.
         self._changed = threading.Condition(threading.Lock())
         #: Two heaps with the jobs that wait: (due, number, job) and (-length, due, number, job).
@@ -90,8 +87,6 @@ class Pool:
         self._closed = False
         #: The total working time of all slots, in seconds.
         self.busy_s = 0.0
-        #: The devices on which the slots have worked.
-        self.devices: frozenset[str] = frozenset()
 
     @property
     def slots(self) -> int:
@@ -181,10 +176,8 @@ class Pool:
         self._hand_over()
 
     def _finish(self, jobs: list[PoolJob[Any]], reports: list[Done[Any]]) -> None:
-        for warning in [warning for done in reports for warning in done.warnings]:
-            if warning not in self._warned:
-                self._warned.add(warning)
-                _log.warning("%s", warning)
+        for done in reports:
+            self.reports.take(done)
         with self._changed:
             self._running -= 1
             for job, done in zip(jobs, reports, strict=True):
@@ -195,8 +188,6 @@ class Pool:
     def _keep(self, job: PoolJob[T], done: Done[T]) -> None:
         self.busy_s += done.seconds
         self._usual_s += (done.seconds - self._usual_s) / 4
-        if done.device is not None and done.device not in self.devices:
-            self.devices |= {done.device}
         if not job.abandoned:
             job.result = done.result
             job.error = done.error

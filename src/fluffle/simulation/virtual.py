@@ -161,7 +161,7 @@ class VirtualRun:
         pool.close()
         self.busy_s = pool.busy_s
         self.slots = pool.slots
-        self.devices = pool.devices
+        self.devices = pool.reports.devices
 
     # ---- the loop
 
