@@ -54,10 +54,9 @@ class LocalOptimizer:
         if scales_loss or not is_plain:
             self._inner = _made(table, parameters, options)
             self._first = copy.deepcopy(self._inner.state_dict()["state"])
-        #: Few optimizers take the sparse gradients of an embedding, and no clipping does.
-        self._needs_dense = bool(self._clips) or self._inner is not None
-        if table.optimizer.lower() == "sparseadam":
-            self._needs_dense = False
+        # Few optimizers take the sparse gradients of an embedding, and no clipping does.
+        is_sparse_adam = isinstance(self._inner, torch.optim.SparseAdam)
+        self._needs_dense = not is_sparse_adam and (bool(self._clips) or self._inner is not None)
         self._scaler: Any = None
         self._rate = table.learning_rate
         self._steps = 0
@@ -102,8 +101,9 @@ class LocalOptimizer:
                 for parameter, gradient in zip(self._parameters, changed, strict=True):
                     parameter.grad = None if gradient is None else gradient.to(parameter.dtype)
             moving = [parameter for parameter in self._parameters if parameter.grad is not None]
-            for parameter in moving if self._needs_dense else ():
-                parameter.grad = parameter.grad.to_dense()
+            if self._needs_dense:
+                for parameter in moving:
+                    parameter.grad = parameter.grad.to_dense()
             self._clip(moving)
             self._update(moving)
 

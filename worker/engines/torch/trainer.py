@@ -161,14 +161,9 @@ class TorchTrainer(ModelTrainer):
 
     def _step(self, batch: Any, size: int, context: Context) -> torch.Tensor:
         """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
-        kind = type(self._algorithm)
-        with self._allowing(size):
-            if kind.loss is Algorithm.loss:
-                loss = self.loss_of(batch)
-            else:
-                with self.objective.precision():
-                    loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
-        changes = kind.gradients is not Algorithm.gradients
+        with self._allowing(size), self.objective.precision():
+            loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
+        changes = type(self._algorithm).gradients is not Algorithm.gradients
         self._optimizer.step(loss, partial(self._changed, context) if changes else None)
         return loss
 
