@@ -166,6 +166,25 @@ def test_a_run_learns_beside_an_endless_training_and_leaves_no_process(tmp_path:
     assert not any(map(is_running, pids(tmp_path)))
 
 
+def test_a_slot_for_each_client_learns_beside_a_failing_one_and_continues(tmp_path: Path) -> None:
+    def augment(x: Any) -> Any:
+        if x.min() >= 0:
+            raise KeyError("no such picture")
+        return x
+
+    x, y = pictures(60)
+    train = {str(seed): pictures(60, seed) for seed in range(2, 5)} | {"bad": (x.abs(), y)}
+    task = fl.torch_task(cnn, train, pictures(100, seed=1), augment=augment)
+    for versions in (12, 24):
+        finished = fl.run(
+            task=task, slots=4, versions=versions, batch_size=8, learning_rate=0.02,
+            validation=0.0, out=tmp_path / "run", progress=False,
+        )  # fmt: skip
+        assert finished.summary["versions"] == versions
+        assert finished.accuracy > 0.9
+    assert [one["client"] for one in finished.summary["failed_clients"]] == ["3"]
+
+
 def test_a_process_has_the_scripts_settings_and_seeds_its_imported_functions(
     said: list[str],
 ) -> None:
