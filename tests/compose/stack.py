@@ -12,6 +12,7 @@ import subprocess
 import time
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -111,7 +112,8 @@ class Stack:
 
     def query(self, sql: str, *values: object) -> list[Any]:
         """Rows of the run's ledger, which the aggregator writes meanwhile."""
-        with sqlite3.connect(f"file:{self.folder / 'ledger.sqlite'}?mode=ro", uri=True) as db:
+        address = f"file:{self.folder / 'ledger.sqlite'}?mode=ro"
+        with closing(sqlite3.connect(address, uri=True)) as db:
             return db.execute(sql, values).fetchall()
 
     def version(self) -> int:
