@@ -15,10 +15,15 @@ import numpy as np
 
 from fluffle.schemas import Experiment, Plan, UserError, data
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.tensors import spec
+from fluffle.schemas.tensors import copied, spec
 from fluffle.worker.checks.metrics import check_metrics
-from fluffle.worker.checks.torch_mode import warning_about_training_mode
-from fluffle.worker.engines.arrays import NO_STRAGGLERS, accepted, begin_run, first_weights, numbers
+from fluffle.worker.engines.arrays import (
+    NO_STRAGGLERS,
+    accepted,
+    begin_run,
+    evaluated,
+    first_weights,
+)
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.by_client import ByClient
@@ -82,15 +87,14 @@ def _try_out_arrays(task: ArrayTask, experiment: Experiment) -> None:
         raise UserError(
             f"{type(task).__name__}.train{signature} must take ({', '.join(_GIVEN)})"
         ) from None
-    seeding = begin_run(task, experiment.training).seeding
+    shared = begin_run(task, experiment.training)
     seed = experiment.experiment.seed
     weights = first_weights(task, seed)
     check_fits(spec(weights))
     own = own_arrays(weights)
     _warn_about_unknown_statistics(task, own)
     wants = accepted(task.evaluate, version=0, state_of=lambda client: {})
-    with seeding.calling("evaluate", lambda: seed), warning_about_training_mode():
-        metrics = numbers(trying(task, lambda: task.evaluate(own, **wants)), "evaluate()")
+    metrics = evaluated(task, shared, lambda: copied(own), wants, lambda: seed)
     if metrics and all(name.startswith(VALIDATION) for name in metrics):
         raise UserError(
             "evaluate() returns only metrics of validation examples, such as "

@@ -30,6 +30,7 @@ from fluffle.worker.tasks.named_arrays import (
 )
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.running_statistics import named_statistics
+from fluffle.worker.tasks.torch_mode import EvaluationMode
 from fluffle.worker.tasks.training_keys import TrainingKeys
 from fluffle.worker.tasks.warn_once import WarnOnce
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
@@ -51,6 +52,7 @@ class _Shared:
 
     keys: TrainingKeys
     seeding: Seeding
+    mode: EvaluationMode
     warn: WarnOnce = field(default_factory=WarnOnce)
 
 
@@ -58,7 +60,7 @@ def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
     """Give the task the settings of a new run. The runs of a sweep may share one task."""
     arguments = accepted(task.train, epochs=training.epochs).keys() - _own_defaults(task)
     keys = TrainingKeys(training, arguments)
-    shared = _Shared(keys, Seeding(task))
+    shared = _Shared(keys, Seeding(task), EvaluationMode(task.corrects_mode))
     vars(task)["_of_run"] = shared
     task.training = keys.outside_turns
     return shared
@@ -176,7 +178,6 @@ class ArrayTrainer:
         """Returns the task's metrics on test examples, and the number of these examples. The
         number is 0 if the task has no method ``test``.
         """
-        own = self._own(weights)
 
         def kept(client: str) -> Tensors | None:
             # A site has only its own state.
@@ -185,9 +186,7 @@ class ArrayTrainer:
         wants = accepted(self._task.evaluate, version=scope.version, state_of=kept)
         streams = Streams(self._plan.seed, "", 0, scope.version)
         seed = None if scope.at_site else lambda: _seed_of(streams)
-        with self._shared.seeding.calling("evaluate", seed):
-            measured = trying(self._task, lambda: self._task.evaluate(own, **wants))
-            metrics = numbers(measured, "evaluate()")
+        metrics = evaluated(self._task, self._shared, lambda: self._own(weights), wants, seed)
         decides = {name: value for name, value in metrics.items() if name.startswith(VALIDATION)}
         if decides and not scope.test:
             return decides, 0
@@ -242,6 +241,26 @@ class ArrayTrainer:
                 f"returns {dtype}{list(shape)}"
             )
         return array.astype(DTYPES[dtype], copy=False)
+
+
+def evaluated(
+    task: ArrayTask,
+    shared: _Shared,
+    arrays: Callable[[], dict[str, Any]],
+    wants: Mapping[str, Any],
+    seed: Callable[[], int] | None,
+) -> dict[str, float]:
+    """Returns the metrics of the task's ``evaluate``. Raises: UserError.
+
+    arrays: returns copies of the weights. wants: the optional arguments of ``evaluate``.
+    """
+
+    def evaluate() -> dict[str, float]:
+        own = arrays()
+        with shared.seeding.calling("evaluate", seed):
+            return numbers(trying(task, lambda: task.evaluate(own, **wants)), "evaluate()")
+
+    return shared.mode.evaluated(evaluate)
 
 
 def first_weights(task: ArrayTask, seed: int) -> Tensors:

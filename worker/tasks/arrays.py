@@ -64,6 +64,9 @@ class ArrayTask(Task):
     #: Whether the global random generators of Python, NumPy, PyTorch and Keras get a seed for each
     #: call of the task. Threads take turns if the task uses them. Sites never seed them.
     seeds_generators: bool = True
+    #: Whether Fluffle turns PyTorch's training mode off if ``evaluate`` forgets ``model.eval()``.
+    #: With False, there is no warning about the mode, either.
+    corrects_mode: bool = True
 
     def __new__(cls, *arguments: Any, **named: Any) -> Self:
         task = super().__new__(cls)

@@ -169,7 +169,10 @@ class _WarningHandler(logging.Handler):
     """
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Issue the warning."""
+        """Issue the warning, unless the handler of an outer context has done so."""
+        if getattr(record, "is_issued", False):
+            return
+        record.is_issued = True
         level = 1
         frame = sys._getframe()
         while frame.f_back and _is_ours(frame.f_globals.get("__name__", "")):

@@ -46,6 +46,7 @@ class FlowerTask(ArrayTask):
     """A task that trains with the ClientApp of the Flower app in the folder ``FLUFFLE_TASK``."""
 
     seeds_generators = False  # ``alone`` seeds them, because it knows when noise must be secret
+    corrects_mode = False  # an app has the same results as in Flower
 
     def __init__(self, app: str, **parameters: Any) -> None:
         """app, parameters: see ``Sent.to_parameters``."""

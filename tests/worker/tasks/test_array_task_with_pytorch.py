@@ -42,11 +42,24 @@ def test_dropout_gives_one_model_with_any_slots(tmp_path: Path) -> None:
     assert len({one.loss for one in runs}) == 1
 
 
-@pytest.mark.parametrize("layer", ["Dropout(0.7)", "BatchNorm2d(8)"])
-def test_an_evaluation_in_training_mode_gets_a_warning(tmp_path: Path, layer: str) -> None:
-    name = layer.partition("(")[0]
-    with pytest.warns(UserWarning, match=rf"runs {name} in training mode.*Call model\.eval\(\)"):
-        run(tmp_path, f"nn.{layer}", versions=1)
+@pytest.mark.parametrize(
+    ("layer", "keys"),
+    [
+        ("nn.Dropout(0.7)", {"slots": 8}),
+        ("nn.BatchNorm2d(8)", {}),
+        ("nn.Dropout(0.7)", {"workers": 2}),
+    ],
+    ids=["dropout", "statistics", "processes"],
+)
+def test_a_forgotten_eval_gives_the_metrics_of_the_saved_model(
+    tmp_path: Path, layer: str, keys: dict[str, int]
+) -> None:
+    with pytest.warns(UserWarning, match=r"does not call model\.eval\(\)") as warned:
+        forgets = run(tmp_path / "forgets", layer, versions=12, **keys)
+    careful = run(tmp_path / "careful", layer, ".eval()", versions=12)
+    assert (forgets.loss, forgets.accuracy) == (careful.loss, careful.accuracy)
+    assert forgets.accuracy > 0.9
+    assert sum("model.eval()" in str(one.message) for one in warned) == 1
 
 
 def task_with(state: dict[str, Any]) -> type[fl.ArrayTask]:
