@@ -34,6 +34,16 @@ from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
 
 
+class _InAny:
+    """The union of several groups of clients. It follows their changes, and copies nothing."""
+
+    def __init__(self, *groups: Container[str]) -> None:
+        self._groups = groups
+
+    def __contains__(self, client: object) -> bool:
+        return any(client in group for group in self._groups)
+
+
 class Turns:
     """The turns that were issued and have no answer yet, in the order of their issue."""
 
@@ -283,10 +293,10 @@ class Turns:
     def _fill(self, version: int, now: float, must_wait: Callable[[str], bool]) -> list[Assignment]:
         issued: list[Assignment] = []
         able = self._experiment.task.clients - len(self.left_out)
+        taken = _InAny(
+            self._busy, self.left_out, self.waiting, self._in_buffer if self._once else ()
+        )
         while len(self.open) < min(self._concurrency, able - len(self.waiting)):
-            taken = self._busy | self._in_buffer if self._once else self._busy
-            if self.left_out or self.waiting:
-                taken = taken | self.left_out.keys() | self.waiting
             chosen = self._choose(version, now, taken)
             if not chosen:
                 self._waits = True
@@ -340,8 +350,10 @@ class Turns:
 
     def _choose(self, version: int, now: float, taken: Container[str]) -> list[str]:
         """Choose one client for the next turn. Returns an empty list if no client is available."""
+        # With the same number, each choice would first draw all clients that already wait.
+        number = self.next + len(self.waiting)
         return self._selector.choose(
-            self.next, version, 1, now, taken=taken, in_buffer=self._in_buffer
+            number, version, 1, now, taken=taken, in_buffer=self._in_buffer
         )
 
     def _absent(self, now: float) -> list[str]:

@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 
 from fluffle.aggregator.coordinator.selection import Selector
+from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.selections.base import Counted, Moment, Selection
 from fluffle.aggregator.selections.min_separation import MinSeparation
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
-from fluffle.schemas import Experiment, UserError
+from fluffle.schemas import Experiment, RunStamp, UserError
 from tests.aggregator.scripted import Federation
 
 
@@ -279,3 +280,20 @@ def test_a_selection_without_observe_costs_a_resume_nothing() -> None:
 
     assert not Selector(experiment(), Plain()).learns
     assert Selector(experiment(), MinSeparation(2)).learns
+
+
+def test_clients_that_wait_do_not_slow_later_choices() -> None:
+    # Given 2,000 clients, and a selection that goes by the number of the choice
+    many = experiment(task={"clients": 2000}, participation={"concurrency": 10})
+
+    class Numbered(Selection):
+        def choose(self, moment: Moment, size: int) -> list[str]:
+            return [str(moment.turn - 1)]
+
+    run = RunStamp(run_id="run", run_started=1, epoch=1)
+    turns = Turns(many, run, 1, [], selector=Selector(many, Numbered()))
+    # When the strategy lets all but the last ten wait
+    issued = turns.issue(0, 0.0, must_wait=lambda client: int(client) < 1990)
+    # Then each choice has its own number, so that a selection need not pass over these clients
+    assert [turn.client for turn in issued] == [str(n) for n in range(1990, 2000)]
+    assert [turn.turn for turn in issued] == list(range(1, 11))
