@@ -131,6 +131,11 @@ def check_torch() -> None:
         )
 
 
+def has_step(task: TorchTask) -> bool:
+    """Returns whether the task computes its loss in its own ``step``."""
+    return type(task).step is not TorchTask.step
+
+
 def part_read(task: TorchTask, part: str) -> Part:
     """Returns what the method with this name has returned. The method is called only once."""
     if part not in task._parts:

@@ -20,7 +20,7 @@ from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.structure import count_of, leaves, mapped
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.tasks.torch_data import target_key
-from fluffle.worker.tasks.torch_task import TorchTask, part_read
+from fluffle.worker.tasks.torch_task import TorchTask, has_step, part_read
 
 #: Arrays are converted and copied to the device for several batches at once, up to this size.
 _AT_ONCE_BYTES = 4 * MIB
@@ -127,7 +127,7 @@ class Batches:
         """PyTorch's losses take classes only as int64, and numbers as float32 or float64."""
         if tensor.is_floating_point():
             dtype = torch.float64 if self._dtype == torch.float64 else torch.float32
-        elif tensor.dtype == torch.bool and type(self._task).step is not TorchTask.step:
+        elif tensor.dtype == torch.bool and has_step(self._task):
             dtype = torch.bool  # it may be a mask, which as integers would select other rows
         else:
             dtype = torch.int64

@@ -16,7 +16,7 @@ from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.tensors import view_of
-from fluffle.worker.tasks.torch_task import Measure, TorchTask
+from fluffle.worker.tasks.torch_task import Measure, TorchTask, has_step
 
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 #: For each loss of two classes, the output above which the model predicts class 1.
@@ -49,7 +49,7 @@ class Objective:
         self._model = model
         self._device = device
         #: Whether the task's own ``step`` computes the loss.
-        self.has_step = type(task).step is not TorchTask.step
+        self.has_step = has_step(task)
         self._loss = _loss_of(task, device)
         kind = type(self._loss) if isinstance(self._loss, nn.Module) else self._loss
         self._has_own_loss = not str(getattr(kind, "__module__", "")).startswith("torch.")
@@ -217,7 +217,7 @@ def _check(task: TorchTask) -> None:
     metrics: Any = task.metrics
     if inspect.isclass(loss) or not (loss is None or callable(loss)):
         raise UserError(f"loss = {loss!r} must be a function or an object, such as nn.MSELoss()")
-    if loss is not None and type(task).step is not TorchTask.step:
+    if loss is not None and has_step(task):
         calls_it = "loss" in getattr(getattr(type(task).step, "__code__", None), "co_names", ())
         if not (calls_it and inspect.ismethod(task.step)):
             raise UserError("step() computes the loss, so loss has no effect. Remove one of them.")
