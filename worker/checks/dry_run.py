@@ -21,8 +21,9 @@ from fluffle.worker.engines.arrays import (
     NO_STRAGGLERS,
     accepted,
     begin_run,
-    evaluated,
+    evaluation,
     first_weights,
+    has_statistics,
 )
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.tasks.arrays import ArrayTask
@@ -94,7 +95,8 @@ def _try_out_arrays(task: ArrayTask, experiment: Experiment) -> None:
     own = own_arrays(weights)
     _warn_about_unknown_statistics(task, own)
     wants = accepted(task.evaluate, version=0, state_of=lambda client: {})
-    metrics = evaluated(task, shared, lambda: copied(own), wants, lambda: seed)
+    evaluate = evaluation(task, shared, lambda: copied(own), wants, lambda: seed)
+    metrics = shared.mode.evaluated(evaluate, has_statistics(task, own))
     if metrics and all(name.startswith(VALIDATION) for name in metrics):
         raise UserError(
             "evaluate() returns only metrics of validation examples, such as "

@@ -29,7 +29,7 @@ from fluffle.worker.tasks.named_arrays import (
     travelling,
 )
 from fluffle.worker.tasks.registry import load_task, trying
-from fluffle.worker.tasks.running_statistics import named_statistics
+from fluffle.worker.tasks.running_statistics import named_statistics, statistics_in
 from fluffle.worker.tasks.torch_mode import EvaluationMode
 from fluffle.worker.tasks.training_keys import TrainingKeys
 from fluffle.worker.tasks.warn_once import WarnOnce
@@ -100,6 +100,7 @@ class ArrayTrainer:
         self._statistics = named_statistics(arrays) | {
             key for key in arrays if key in task.running_statistics
         }
+        self._has_statistics = has_statistics(task, arrays)
         check_fits({tensor_name("trainable", key): found for key, found in self._spec.items()})
 
     def initial(self) -> Tensors:
@@ -186,7 +187,8 @@ class ArrayTrainer:
         wants = accepted(self._task.evaluate, version=scope.version, state_of=kept)
         streams = Streams(self._plan.seed, "", 0, scope.version)
         seed = None if scope.at_site else lambda: _seed_of(streams)
-        metrics = evaluated(self._task, self._shared, lambda: self._own(weights), wants, seed)
+        evaluate = evaluation(self._task, self._shared, lambda: self._own(weights), wants, seed)
+        metrics = self._shared.mode.evaluated(evaluate, self._has_statistics)
         decides = {name: value for name, value in metrics.items() if name.startswith(VALIDATION)}
         if decides and not scope.test:
             return decides, 0
@@ -243,14 +245,19 @@ class ArrayTrainer:
         return array.astype(DTYPES[dtype], copy=False)
 
 
-def evaluated(
+def has_statistics(task: ArrayTask, arrays: Tensors) -> bool:
+    """Returns whether running statistics are among these first weights of the task."""
+    return bool(task.running_statistics or statistics_in(arrays))
+
+
+def evaluation(
     task: ArrayTask,
     shared: _Shared,
     arrays: Callable[[], dict[str, Any]],
     wants: Mapping[str, Any],
     seed: Callable[[], int] | None,
-) -> dict[str, float]:
-    """Returns the metrics of the task's ``evaluate``. Raises: UserError.
+) -> Callable[[], dict[str, float]]:
+    """Returns a function that calls the task's ``evaluate``, and may raise a UserError.
 
     arrays: returns copies of the weights. wants: the optional arguments of ``evaluate``.
     """
@@ -260,7 +267,7 @@ def evaluated(
         with shared.seeding.calling("evaluate", seed):
             return numbers(trying(task, lambda: task.evaluate(own, **wants)), "evaluate()")
 
-    return shared.mode.evaluated(evaluate)
+    return evaluate
 
 
 def first_weights(task: ArrayTask, seed: int) -> Tensors:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import threading
 
 import pytest
@@ -29,6 +30,17 @@ class Sampling(nn.Linear):
         return super().forward(x) + torch.randn(8)
 
 
+@dataclasses.dataclass
+class Scaling(nn.Module):
+    factor: float
+
+    def __post_init__(self):
+        super().__init__()
+
+    def forward(self, x):
+        return self.factor * x
+
+
 class Recurrent(nn.LSTM):
     def forward(self, x):
         return super().forward(x)[0]
@@ -42,6 +54,9 @@ class Auxiliary(nn.Sequential):
 
 def network():
     return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.5))
+
+
+FROZEN = network().eval()
 
 
 def measure(model):
@@ -63,10 +78,12 @@ def plain(evaluate):
     return evaluate()
 
 
-def watched(evaluate, mode=None):
+def watched(evaluate, mode=None, has_statistics=True):
     """Returns the losses of three evaluations."""
     mode = mode or EvaluationMode(corrects=True)
-    return [mode.evaluated(lambda: {"loss": plain(evaluate)})["loss"] for _ in range(3)]
+    return [
+        mode.evaluated(lambda: {"loss": plain(evaluate)}, has_statistics)["loss"] for _ in range(3)
+    ]
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
@@ -104,6 +121,34 @@ def test_a_fine_tuning_keeps_training_mode():
     assert watched(forgets) == [plain(careful)] * 3
 
 
+def test_a_careful_call_does_not_hide_a_forgotten_one():
+    def personal():
+        return measure(fine_tuned(network().train()).eval())
+
+    wanted = plain(lambda: measure(network().eval()) + personal())
+    assert watched(lambda: measure(network()) + personal()) == [wanted] * 3
+
+
+def test_earlier_evaluations_do_not_decide_the_result():
+    mode = EvaluationMode(corrects=True)
+    for evaluate in (
+        lambda: 0.0,
+        lambda: measure(network()),
+        lambda: network()(X).square().mean().item(),
+        with_gradients_throughout,
+    ):
+        assert watched(evaluate, mode) == watched(evaluate)
+
+
+def test_statistics_that_are_not_among_the_weights_come_from_the_batch():
+    def careful():
+        model = network()
+        model[2].eval()
+        return measure(model)
+
+    assert watched(lambda: measure(network()), has_statistics=False) == [plain(careful)] * 3
+
+
 def test_a_kept_model_is_corrected_after_its_first_training(said):
     model = network().eval()  # as a pretrained model arrives
     mode = EvaluationMode(corrects=True)
@@ -131,6 +176,14 @@ def with_gradients_throughout():
     return fine_tuned(network())(X).square().mean().item()
 
 
+def with_a_frozen_part():
+    return measure(FROZEN) + with_new_statistics()
+
+
+def with_a_transformed_model():
+    return torch.func.vmap(torch.func.jacrev(nn.Linear(8, 8)))(X).sum().item()
+
+
 def with_other_outputs():
     with torch.no_grad():
         outputs = Auxiliary(*network())(X)
@@ -148,9 +201,23 @@ def with_other_outputs():
         (lambda: measure(network().train()), 1),
         (with_sampled_dropout, 1),
         (with_gradients_throughout, 1),
+        (with_a_frozen_part, 0),
+        (with_a_transformed_model, 0),
+        (lambda: measure(Scaling(2.0)), 0),
         (with_other_outputs, 1),
     ],
-    ids=["statistics", "fine-tuning", "noise", "train()", "sampling", "gradients", "outputs"],
+    ids=[
+        "statistics",
+        "fine-tuning",
+        "noise",
+        "train()",
+        "sampling",
+        "gradients",
+        "frozen",
+        "func",
+        "no hash",
+        "outputs",
+    ],
 )
 def test_other_evaluations_keep_their_results(evaluate, warnings, said):
     assert watched(evaluate) == [plain(evaluate)] * 3
@@ -163,9 +230,10 @@ def test_a_task_can_turn_the_correction_off(said):
     assert not said
 
 
-def test_a_model_without_modes_is_evaluated_once_each_time():
+@pytest.mark.parametrize("prepare", [lambda model: model, lambda model: fine_tuned(model).eval()])
+def test_the_usual_evaluations_are_not_repeated(prepare):
     calls = []
-    watched(lambda: calls.append(measure(nn.Linear(8, 8))))
+    watched(lambda: calls.append(measure(prepare(network()))))
     assert len(calls) == 3
 
 
