@@ -104,6 +104,8 @@ class ModelTrainer(ABC):
 
     def _found(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
         metrics = self._seen(whole, part, indices)
+        if not metrics and self._whole is None:
+            raise UserError(f"{part}(): the loss ignores every target of the evaluated examples")
         if not metrics:
             raise UserError(
                 f"{part}() has {len(indices)} examples to evaluate, but the model accepts only "

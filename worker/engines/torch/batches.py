@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -34,6 +35,8 @@ class Form(NamedTuple):
     key: str | None = None
     #: The number of parts of a batch that is a sequence. The last of several parts is the target.
     parts: int = 2
+    #: The batch itself if it is a dict with methods of its own, as from a tokenizer.
+    own_dict: UserDict[str, Any] | None = None
 
 
 class TorchBatch(NamedTuple):
@@ -48,7 +51,12 @@ class TorchBatch(NamedTuple):
     def as_given(self, x: Nested) -> Any:
         """Returns the batch in the form of the task's data, with these inputs."""
         if self.form.is_dict:
-            return x if self.form.key is None else {**x, self.form.key: self.y}
+            items = x if self.form.key is None else {**x, self.form.key: self.y}
+            if self.form.own_dict is None or not isinstance(items, dict):
+                return items
+            given = copy.copy(self.form.own_dict)
+            given.data = items
+            return given
         if self.form.parts == 0:
             return x
         inputs = x if self.form.parts > 2 else (x,)
@@ -149,7 +157,8 @@ def _split(batch: Any) -> tuple[Nested, Nested, Form]:
     if isinstance(batch, Mapping):
         key = target_key(batch)
         inputs = {name: value for name, value in batch.items() if name != key}
-        return inputs, None if key is None else batch[key], Form(is_dict=True, key=key)
+        form = Form(is_dict=True, key=key, own_dict=batch if isinstance(batch, UserDict) else None)
+        return inputs, None if key is None else batch[key], form
     if not isinstance(batch, list | tuple):
         return batch, None, Form(parts=0)
     form = Form(parts=len(batch))

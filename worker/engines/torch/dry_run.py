@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
 from weakref import WeakSet
 
@@ -18,6 +18,7 @@ from fluffle.worker.checks.labels import check_arrays
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.weights import new_model
@@ -125,7 +126,7 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
                 raise
             raise UserError(
                 f"{part}(): the model or the loss does not accept a batch of {_shown(batch.x, 'x')}"
-                f" and {_shown(batch.y, 'y')}: {describe(error, 300)}"
+                f" and {_shown(batch.y, 'y')}: {describe(error, 300)}{_advice(batch)}"
             ) from error
         if is_training:
             if not loss.requires_grad:
@@ -141,7 +142,13 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
                     "function that makes the model."
                 )
     _check_unchanged(trainer.model, before, flags)
-    return dict.fromkeys(trainer.objective.metrics(batch), 0.0)
+    return dict.fromkeys(trainer.objective.measured(batch, _BATCH, loss), 0.0)
+
+
+def _advice(batch: TorchBatch) -> str:
+    if isinstance(batch.x, Mapping) and "input_ids" in batch.x:
+        return ". A model from transformers computes its own loss: return model(**batch) in step()."
+    return ""
 
 
 def _flags_of(model: nn.Module) -> dict[tuple[str, str], object]:

@@ -76,8 +76,9 @@ def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
     said = [reason for name, reason in reasons.items() if name not in taken]
     if not any(name.startswith("trainable/") for name in taken):
         first = next(iter(theirs), "nothing")
+        why = next((one for name, one in reasons.items() if name.startswith("trainable/")), said[0])
         raise UserError(
-            f"nothing in the state_dict fits the model of {plan.task.name}: {said[0]}. It "
+            f"nothing in the state_dict fits the model of {plan.task.name}: {why}. It "
             f"begins with {first}."
         )
     unknown = [key for key in theirs if key not in weights.names]

@@ -2,35 +2,48 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import torch
+from collections.abc import Mapping
+from typing import NamedTuple, SupportsFloat
 
 from fluffle.schemas import UserError
+
+
+class Mean(NamedTuple):
+    """The mean over one batch, and how much the batch counts, such as its number of targets."""
+
+    value: SupportsFloat
+    weight: SupportsFloat
 
 
 class Means:
     """Keeps the values of batches as tensors, because reading one would wait for the GPU."""
 
     def __init__(self) -> None:
-        self._sizes: list[int] = []
-        self._batches: dict[str, list[Any]] = {}
+        self._batches: dict[str, list[Mean]] = {}
 
-    def add(self, size: int, loss: torch.Tensor, metrics: dict[str, Any]) -> None:
-        """Add the values of a batch with this number of examples."""
-        self._sizes.append(size)
-        for name, value in {"loss": loss, **metrics}.items():
-            self._batches.setdefault(name, []).append(value)
+    def add(self, means: Mapping[str, Mean]) -> None:
+        """Add the values of a batch."""
+        for name, mean in means.items():
+            self._batches.setdefault(name, []).append(mean)
 
     def values(self) -> dict[str, float]:
-        """Returns the means by name. Raises: UserError if a metric is not one number."""
-        return {name: self._mean(name) for name in self._batches}
+        """Returns the means by name, unless no batch counts. Raises: UserError if a metric is not
+        one number.
+        """
+        found = {}
+        for name, batches in self._batches.items():
+            # The mean of a batch without targets is NaN.
+            counted = [(one.value, weight) for one in batches if (weight := float(one.weight))]
+            if counted:
+                total = sum(_number(name, value) * weight for value, weight in counted)
+                found[name] = total / sum(weight for _, weight in counted)
+        return found
 
-    def _mean(self, name: str) -> float:
-        try:
-            pairs = zip(self._batches[name], self._sizes, strict=True)
-            return sum(float(value) * size for value, size in pairs) / sum(self._sizes)
-        except (TypeError, ValueError, RuntimeError):
-            raise UserError(
-                f"the metric {name} must return one number: its mean over the batch"
-            ) from None
+
+def _number(name: str, value: SupportsFloat) -> float:
+    try:
+        return float(value)
+    except (TypeError, ValueError, RuntimeError):
+        raise UserError(
+            f"the metric {name} must return one number: its mean over the batch"
+        ) from None

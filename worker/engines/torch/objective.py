@@ -6,16 +6,16 @@ import copy
 import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, NamedTuple
+from typing import Any, SupportsFloat
 
-import numpy as np
 import torch
 from torch import nn
 
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import TorchBatch
-from fluffle.worker.engines.torch.tensors import view_of
+from fluffle.worker.engines.torch.means import Mean
+from fluffle.worker.engines.torch.targets import Targets
 from fluffle.worker.tasks.torch_task import Measure, TorchTask, has_step
 
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -27,16 +27,6 @@ _THRESHOLDS = {
     nn.functional.binary_cross_entropy: 0.5,
 }
 _OF_CLASSES = (nn.CrossEntropyLoss, nn.functional.cross_entropy, nn.NLLLoss, nn.functional.nll_loss)
-
-
-class _Hits(NamedTuple):
-    """Which predictions of a batch are right. Its mean is computed only when it is read."""
-
-    right: torch.Tensor
-
-    def __float__(self) -> float:
-        right = view_of(self.right)
-        return float(np.count_nonzero(right) / right.size)
 
 
 class Objective:
@@ -58,7 +48,10 @@ class Objective:
         self.takes_classes = kind in _OF_CLASSES and not self.has_step
         #: Whether the loss applies a softmax to the outputs.
         self.takes_logits = kind in _OF_CLASSES[:2] and not self.has_step
+        self._ignored: int = getattr(self._loss, "ignore_index", -100)
         self._loss_of_step: Any = None
+        #: Whether the newest step was that of a language model, which predicts no first token.
+        self._predicts_next = False
         #: The outputs from which the newest loss was computed.
         self.outputs: Any = None
 
@@ -82,6 +75,9 @@ class Objective:
             self._loss_of_step, outputs = stepped
             return outputs
         self._loss_of_step = getattr(stepped, "loss", stepped)
+        self._predicts_next = "CausalLMOutput" in type(stepped).__name__
+        if stepped is not None and self._loss_of_step is None:
+            raise UserError(_without_loss(batch))
         return getattr(stepped, "logits", None)
 
     def loss_of(self, batch: TorchBatch, outputs: Nested) -> torch.Tensor:
@@ -105,19 +101,40 @@ class Objective:
             raise UserError(f"{source} returned a {type(loss).__name__}. Return a tensor.")
         return loss if loss.ndim == 0 else loss.mean()
 
-    def metrics(self, batch: TorchBatch) -> dict[str, Any]:
-        """Returns the metrics of the batch whose loss was computed last. Raises: UserError."""
+    def measured(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> dict[str, Mean]:
+        """Returns the loss and the metrics of the batch whose loss was computed last.
+
+        size: the batch's number of examples. Raises: UserError.
+        """
         outputs = self.outputs
+        y = self._fitted(batch.y, outputs)
+        targets = self._targets(y)
+        means = {"loss": Mean(loss.detach(), self._weight_of_loss(targets, size))}
         if self._task.metrics is None:
-            accuracy = self._accuracy(outputs, batch.y)
-            return {} if accuracy is None else {"accuracy": accuracy}
+            accuracy = self._accuracy(outputs, y, size)
+            return means if accuracy is None else means | {"accuracy": accuracy}
         if outputs is None and self._task.metrics:
             raise UserError(
                 "the metrics need the model's outputs. Return (loss, outputs) in step()."
             )
-        y = self._fitted(batch.y, outputs)
+        weight = size if targets is None else size * targets.counted().any()
         with torch.no_grad():
-            return {name: metric(outputs, y) for name, metric in self._task.metrics.items()}
+            metrics = self._task.metrics.items()
+            return means | {name: Mean(metric(outputs, y), weight) for name, metric in metrics}
+
+    def _targets(self, y: Nested) -> Targets | None:
+        """Returns the targets that the loss has compared, or None if they are not classes."""
+        may_be_classes = self.takes_classes or self.has_step or self._has_own_loss
+        if not (may_be_classes and isinstance(y, torch.Tensor) and y.dtype == torch.int64):
+            return None
+        return Targets(y[:, 1:] if self._predicts_next and y.ndim == 2 else y, self._ignored)
+
+    def _weight_of_loss(self, targets: Targets | None, size: int) -> SupportsFloat:
+        """Returns the number by which the loss has divided, so that batch sizes change no mean."""
+        if targets is None or getattr(self._loss, "reduction", "mean") != "mean":
+            return size
+        of_classes = getattr(self._loss, "weight", None) if self.takes_classes else None
+        return targets.number() if of_classes is None else targets.weight(of_classes)
 
     def _fitted(self, y: Nested, outputs: Nested) -> Nested:
         """Returns targets in the form of the outputs. PyTorch would compare each of n outputs of
@@ -131,13 +148,12 @@ class Objective:
         is_column = y.ndim == outputs.ndim == 2 and y.shape[1] == 1
         return y[:, 0].long() if is_column and self.takes_classes else y
 
-    def _accuracy(self, outputs: Nested, y: Nested) -> torch.Tensor | _Hits | None:
+    def _accuracy(self, outputs: Nested, y: Nested, size: int) -> Mean | None:
         """Returns the share of right predictions, or None if the targets are not classes."""
         if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
             return None
-        y = self._fitted(y, outputs)
         if self._threshold is not None:
-            return ((outputs > self._threshold) == (y > 0.5)).float().mean()
+            return Mean(((outputs > self._threshold) == (y > 0.5)).float().mean(), size)
         if self.takes_classes and y.shape == outputs.shape:  # probabilities of classes
             y = y.argmax(1)
         # A step's outputs for a sequence may have any layout, and may be shifted.
@@ -145,11 +161,7 @@ class Objective:
             return None
         if outputs.ndim < 2 or y.shape != outputs.shape[:1] + outputs.shape[2:]:
             return None
-        right = outputs.argmax(1) == y
-        if y.ndim == 1:
-            return _Hits(right)
-        counts = y != getattr(self._loss, "ignore_index", -100)
-        return (right & counts).sum() / counts.sum().clamp(min=1)
+        return Targets(y, self._ignored).accuracy(outputs.argmax(1))
 
 
 @contextmanager
@@ -175,6 +187,15 @@ def single_values_allowed(model: nn.Module) -> Iterator[None]:
             hook.remove()
         for layer in resting:
             layer.training = True
+
+
+def _without_loss(batch: TorchBatch) -> str:
+    key = batch.form.key
+    remedy = "Add this column." if key in (None, "labels") else f"Rename the column {key!r}."
+    return (
+        "step() returned an output without a loss. A model from transformers computes the loss "
+        f"only if the batch has 'labels'. {remedy}"
+    )
 
 
 def _is_squeezed(outputs: Nested, y: Nested) -> bool:

@@ -125,7 +125,7 @@ class TorchTrainer(ModelTrainer):
                             return False
                         loss = self._step(batch, size, context)
                         if is_last:
-                            means.add(size, loss.detach(), self.objective.metrics(batch))
+                            means.add(self.objective.measured(batch, size, loss))
             return True
 
         with seeded(int(rng.integers(2**63))), torch.enable_grad():
@@ -240,7 +240,7 @@ class TorchTrainer(ModelTrainer):
         def measure() -> None:
             for size, batch in batches.of(indices, self._evaluation_batch):
                 loss = self.loss_of(batch)
-                means.add(size, loss, self.objective.metrics(batch))
+                means.add(self.objective.measured(batch, size, loss))
 
         with seeded(self.plan.seed), torch.no_grad():
             if weights is not self._evaluated:  # by client, one model is measured many times

@@ -1,0 +1,59 @@
+"""The targets of a batch that are classes. PyTorch's losses leave out those of ``ignore_index``."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from fluffle.worker.engines.torch.means import Mean
+from fluffle.worker.engines.torch.tensors import view_of
+
+
+class Targets(NamedTuple):
+    """The numbers of classes, and the number that marks a place without a target."""
+
+    y: torch.Tensor
+    ignored: int
+
+    def number(self) -> torch.Tensor | _Number:
+        """Returns how many targets count."""
+        return _Number(self) if self.y.ndim == 1 else self.counted().sum()
+
+    def counted(self) -> torch.Tensor:
+        """Returns whether each target counts."""
+        return self.y != self.ignored
+
+    def weight(self, of_classes: torch.Tensor) -> torch.Tensor:
+        """Returns the sum by which a loss with these weights of the classes divides."""
+        counted = self.counted()
+        return (of_classes[self.y * counted] * counted).sum()
+
+    def accuracy(self, predicted: torch.Tensor) -> Mean:
+        """Returns the share of the counted targets that were predicted."""
+        right = predicted == self.y
+        if self.y.ndim == 1:
+            return Mean(_Hits(self, right), _Number(self))
+        counted = self.counted()
+        return Mean((right & counted).sum() / counted.sum(), counted.sum())
+
+
+# With one target for each example, the tensors are small enough to keep until the values are read.
+# Then NumPy counts several times as fast as PyTorch.
+
+
+class _Number(NamedTuple):
+    targets: Targets
+
+    def __float__(self) -> float:
+        return float(np.count_nonzero(view_of(self.targets.y) != self.targets.ignored))
+
+
+class _Hits(NamedTuple):
+    targets: Targets
+    right: torch.Tensor
+
+    def __float__(self) -> float:
+        counted = view_of(self.targets.y) != self.targets.ignored
+        return float(np.count_nonzero(view_of(self.right) & counted) / np.count_nonzero(counted))
