@@ -15,7 +15,7 @@ from fluffle.base.errors import OneLine
 from fluffle.config.sources import Source, resolve
 from fluffle.plugins.user_code import forget_changed
 from fluffle.results.frames import warn_of_missing
-from fluffle.results.run import Run
+from fluffle.results.run import Run, keep_task
 from fluffle.results.run_folders import run_folder
 from fluffle.runner.launch import launch
 from fluffle.runner.placement import Placement
@@ -127,6 +127,7 @@ def run(
             trackers=trackers,
         )
         made = Run(folder, code=resolved.code, data=given_data())
+        keep_task(made, resolved.experiment.task.name)
     if summary["status"] == "stopped":
         raise Stopped(made)
     if summary["status"] == "failed":

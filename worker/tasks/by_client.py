@@ -169,7 +169,8 @@ def _by_label(
     ):
         raise UserError(
             "evaluation.by_client needs one label for each example. If there are no "
-            "labels, write test_owners() in the task and set partition.kind = 'natural'."
+            "labels, write test_owners() in the task and set partition.kind = 'natural'. Or "
+            "pass the training data and the test data with a part for each client."
         )
     tested = tested[test_indices]
     labels = np.unique(tested)

@@ -6,6 +6,7 @@ This module imports PyTorch only inside methods, so every process can import it.
 from __future__ import annotations
 
 import copy
+import hashlib
 import importlib.util
 import inspect
 import sys
@@ -78,7 +79,15 @@ class TorchTask(Task):
         """Returns a batch of a ``Dataset``'s items, like ``collate_fn`` of a ``DataLoader``."""
         from torch.utils.data import default_collate
 
-        return default_collate(items)
+        try:
+            return default_collate(items)
+        except RuntimeError as error:
+            if "equal size" not in str(error):
+                raise
+            raise UserError(
+                f"the examples differ in shape ({error}). Give them one size, or pad each batch "
+                "in collate()."
+            ) from error
 
     def augment(self, x: Nested) -> Nested:
         """Changes the inputs of a training batch at random, before ``preprocess``. Evaluations do
@@ -176,6 +185,9 @@ def torch_task(
             f"{type(model).__name__}. For a Keras model, use keras_task."
         )
 
+    if owners is not None and np.ndim(owners) != 1:
+        raise UserError("owners must have one value for each training example, as train['client']")
+
     def made(self: TorchTask) -> nn.Module:
         return _copy_of(model) if _is_module(model) else model()
 
@@ -221,10 +233,27 @@ def _as_text(model: Any, loss: Any, precision: Precision | None) -> str:
     for module in filter(_is_module, (model, loss)):
         texts.append(repr(module))
         kinds += map(type, module.modules())
-    if _is_module(loss):  # its text has no settings
-        settings = {key: v for key, v in vars(loss).items() if isinstance(v, int | float | str)}
-        texts.append(repr(settings | {"training": None} | dict(loss.named_buffers())))
+        # The text of many layers lacks settings, such as the number of heads or an adapter's scale.
+        settings = repr([_settings_of(layer) for layer in module.modules()])
+        texts.append(f"settings: {hashlib.sha256(settings.encode()).hexdigest()}")
+    if _is_module(loss):
+        texts.append(repr(dict(loss.named_buffers())))
     return comments_on(texts, kinds)
+
+
+def _settings_of(layer: Any) -> list[tuple[str, object]]:
+    """Returns the layer's public attributes that consist of numbers."""
+
+    def is_setting(value: object) -> bool:
+        if isinstance(value, dict | tuple):
+            return all(map(is_setting, value.values() if isinstance(value, dict) else value))
+        return isinstance(value, int | float)
+
+    return sorted(
+        (name, value)
+        for name, value in vars(layer).items()
+        if name[0] != "_" and name != "training" and (is_setting(value) or name == "reduction")
+    )
 
 
 def _copy_of(model: Any) -> nn.Module:

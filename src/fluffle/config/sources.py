@@ -101,9 +101,9 @@ def resolve(
     if code is None and (isinstance(source, Mapping) or {"task", "task.name"} & {*given}):
         code = _from_its_folder(document)
     code = code or folder
-    _deal_by_owner(document)
     files = code if isinstance(source, Mapping) else folder
     with as_python_warnings():
+        _deal_by_owner(document)
         return ExperimentSource(experiment_of(document, files, where), code)
 
 

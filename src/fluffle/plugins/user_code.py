@@ -20,8 +20,9 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -33,6 +34,8 @@ from fluffle.base.own_frames import OWN_MODULE
 #: The prefix of names for classes that were defined in this process.
 HERE = "python"
 _here: dict[str, type] = {}
+#: An earlier class that counts instead of the registered one of its name.
+_earlier: ContextVar[type | None] = ContextVar("earlier", default=None)
 #: When each loaded file was last changed.
 _stamps: dict[Path, int] = {}
 #: The folders that loading has added to the module path.
@@ -62,6 +65,16 @@ def give(made: type) -> str:
     return name
 
 
+@contextmanager
+def as_registered(earlier: type | None) -> Iterator[None]:
+    """Inside this context and thread, a class has its name again, even if it was replaced."""
+    token = _earlier.set(earlier)
+    try:
+        yield
+    finally:
+        _earlier.reset(token)
+
+
 def registered(name: str, what: str) -> type | None:
     """Returns the class that ``give`` has registered under this name, or None if the name is not
     from ``give``.
@@ -69,6 +82,8 @@ def registered(name: str, what: str) -> type | None:
     what: the kind of plug-in, such as "strategy", for the error's text. Raises: UserError if
     another process registered the class.
     """
+    if (earlier := _earlier.get()) and name == f"{HERE}:{earlier.__name__}":
+        return earlier
     if name in _here or not name.startswith(f"{HERE}:"):
         return _here.get(name)
     made = name.removeprefix(f"{HERE}:")

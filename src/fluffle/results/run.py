@@ -8,14 +8,18 @@ from functools import cached_property
 from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from fluffle.aggregator import verify as checks
 from fluffle.aggregator.ledger.client_rows import client_rows
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.failed_clients import failed_clients
 from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.provenance import ARCHITECTURE
 from fluffle.aggregator.ledger.summary import kept_summary, summarise
 from fluffle.aggregator.ledger.view import Facts, facts, opened
+from fluffle.base.logs import as_python_warnings
+from fluffle.plugins.user_code import as_registered, registered
 from fluffle.results.frames import frame, update_rows
 from fluffle.results.model import Places, is_of_arrays, last_stage, plan_of_run, run_model
 from fluffle.schemas import Experiment, Tensors, UserError
@@ -181,7 +185,11 @@ class Run:
         configure(os.cpu_count() or 1)
         tensors = self.weights(version)
         places = Places(self.code, self._data, self._accept_changes)
-        with plan_of_run(self.folder, places) as plan:
+        with (
+            as_python_warnings(),
+            as_registered(_TASKS.get(self)),
+            plan_of_run(self.folder, places) as plan,
+        ):
             if is_of_arrays(plan):
                 return own_arrays(tensors)
             return run_model(self.folder, plan, places, tensors)
@@ -258,3 +266,17 @@ class Run:
     def _facts(self) -> Facts:
         with opened(self.folder) as ledger:
             return facts(ledger)
+
+
+#: The task that was passed in Python for each run. As an attribute, it could not be pickled.
+_TASKS: WeakKeyDictionary[Run, type] = WeakKeyDictionary()
+
+
+def keep_task(run: Run, name: str) -> None:
+    """Let a run of this process build its model from the task that now has this name. The next
+    ``torch_task`` takes the same name. A run that has stored its layers need not keep the task,
+    which holds the data.
+    """
+    task = registered(name, "task")
+    if task is not None and not (run.folder / ARCHITECTURE).exists():
+        _TASKS[run] = task

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -451,6 +452,41 @@ def test_a_run_notices_another_layer_or_loss(tmp_path: Path) -> None:
     for changes in ((nn.Tanh(),), (nn.ReLU(), 0.1)):
         with pytest.raises(fl.UserError, match=r"accept.changes"):
             run(*changes)
+
+
+class Scaled(nn.Module):
+    """Like an adapter, whose text does not show its scale."""
+
+    def __init__(self, scale: float) -> None:
+        super().__init__()
+        self.scaling = {"default": scale}
+
+    def forward(self, x: Any) -> Any:
+        return x * self.scaling["default"]
+
+
+def test_each_run_keeps_its_own_model(tmp_path: Path) -> None:
+    def run(scale: float, folder: str) -> fl.Run:
+        task = fl.torch_task(flat(4, Scaled(scale)), DATA, TEST)
+        return fl.run(task=task, clients=2, versions=4, out=tmp_path / folder, **QUICK)
+
+    runs = [run(1.0, "first"), run(-1.0, "second")]
+    for one in runs:
+        right = one.model(TEST[0]).argmax(1) == TEST[1]
+        assert right.float().mean() == pytest.approx(one.accuracy)
+        assert one.accuracy > 0.8
+    assert pickle.loads(pickle.dumps(runs[0])).id == runs[0].id
+    with pytest.warns(UserWarning, match="The task was defined again"):
+        _ = fl.load(tmp_path / "first").model
+    with pytest.raises(fl.UserError, match=r"accept.changes"):
+        run(-1.0, "first")
+
+
+def test_owners_are_one_for_each_example_and_need_their_partition() -> None:
+    with pytest.raises(fl.UserError, match="one value for each training example"):
+        fl.torch_task(cnn, DATA, TEST, owners="client")
+    with pytest.warns(UserWarning, match="owners= has no effect"):
+        trainer_of(fl.torch_task(cnn, DATA, TEST, owners=np.arange(120) % 2))
 
 
 def test_a_simulation_trains_a_model_that_cannot_be_sent(tmp_path: Path, said: list[str]) -> None:
