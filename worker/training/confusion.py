@@ -46,6 +46,12 @@ def counted(
     if true is None or true.dtype.kind not in "iu":
         return None
     true = true[indices].astype(np.int64)
+    # Losses can ignore a label. It is usually negative.
+    has_class = (true >= 0) & (true != getattr(task.loss, "ignore_index", -1))
+    indices = indices[has_class]
+    true = true[has_class]
+    if not len(indices):
+        return None
     first = outputs_of(indices[:1])
     shape: tuple[int, ...] = getattr(first, "shape", ())  # a list of outputs has no shape
     if len(shape) != 2 or not 2 <= shape[1] <= MAX_CLASSES:

@@ -75,6 +75,15 @@ def test_ignored_targets_count_in_no_metric(ignored, weight, tmp_path):
     assert run.accuracy > 0.8
 
 
+@pytest.mark.parametrize("ignored", [-100, -1, 255])
+def test_ignored_targets_are_not_in_the_confusion_matrix(ignored):
+    x, y = pictures(40, seed=1)
+    y[:15] = ignored
+    loss = nn.CrossEntropyLoss(ignore_index=ignored)
+    trainer = trainer_of(fl.torch_task(cnn, pictures(40), (x, y), loss=loss))
+    assert trainer.confusion(trainer.initial()).sum(axis=1).tolist() == y[15:].bincount().tolist()
+
+
 def test_test_examples_without_any_target_are_refused():
     x, y = pictures(20)
     trainer = trainer_of(fl.torch_task(cnn, pictures(40), (x, torch.full_like(y, -100))))
