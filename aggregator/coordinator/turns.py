@@ -350,8 +350,11 @@ class Turns:
 
     def _choose(self, version: int, now: float, taken: Container[str]) -> list[str]:
         """Choose one client for the next turn. Returns an empty list if no client is available."""
-        # With the same number, each choice would first draw all clients that already wait.
-        number = self.next + len(self.waiting)
+        number = self.next
+        if self.waiting:
+            # With the same number, each choice would first draw all clients that already wait.
+            # With the numbers of later turns, the next version would draw the same clients.
+            number += len(self.waiting) + (version + 1) * 2**32
         return self._selector.choose(
             number, version, 1, now, taken=taken, in_buffer=self._in_buffer
         )

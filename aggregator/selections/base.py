@@ -43,8 +43,8 @@ class Moment:
     """The facts that a selection may use when it chooses clients."""
 
     seed: int
-    #: The number of the first turn that the chosen clients will get, plus the number of clients
-    #: that the strategy lets wait. No two choices for a version have the same number.
+    #: The number of the first turn that the chosen clients will get, or a much higher number
+    #: while the strategy lets clients wait. No two choices for a version have the same number.
     turn: int
     #: The newest version.
     version: int

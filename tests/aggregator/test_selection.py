@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.selections.base import Counted, Moment, Selection
 from fluffle.aggregator.selections.min_separation import MinSeparation
+from fluffle.aggregator.selections.uniform import Uniform
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
 from fluffle.schemas import Experiment, RunStamp, UserError
@@ -282,18 +284,26 @@ def test_a_selection_without_observe_costs_a_resume_nothing() -> None:
     assert Selector(experiment(), MinSeparation(2)).learns
 
 
-def test_clients_that_wait_do_not_slow_later_choices() -> None:
-    # Given 2,000 clients, and a selection that goes by the number of the choice
-    many = experiment(task={"clients": 2000}, participation={"concurrency": 10})
+def test_clients_that_wait_neither_slow_nor_narrow_the_choice() -> None:
+    # Given a strategy that lets nine of ten clients wait
+    many = experiment(task={"clients": 2000}, participation={"concurrency": 5})
+    asked = []
+    chosen = []
 
-    class Numbered(Selection):
-        def choose(self, moment: Moment, size: int) -> list[str]:
-            return [str(moment.turn - 1)]
+    class Counting(Uniform):
+        def choose(self, moment: Moment, size: int) -> Sequence[str]:
+            asked.append(moment.turn)
+            return super().choose(moment, size)
 
     run = RunStamp(run_id="run", run_started=1, epoch=1)
-    turns = Turns(many, run, 1, [], selector=Selector(many, Numbered()))
-    # When the strategy lets all but the last ten wait
-    issued = turns.issue(0, 0.0, must_wait=lambda client: int(client) < 1990)
-    # Then each choice has its own number, so that a selection need not pass over these clients
-    assert [turn.client for turn in issued] == [str(n) for n in range(1990, 2000)]
-    assert [turn.turn for turn in issued] == list(range(1, 11))
+    turns = Turns(many, run, 1, [], selector=Selector(many, Counting()))
+    # When 200 turns are issued in 40 versions
+    for version in range(40):
+        turns.start_version()
+        for turn in turns.issue(version, 0.0, must_wait=lambda client: int(client) % 10 > 0):
+            chosen.append(turn.client)
+            turns.close(turn.assignment_id)
+    # Then no choice repeats the draws of another, and about 127 of 200 clients have trained
+    assert len(set(asked)) == len(asked) > 1000
+    assert len(chosen) == 200
+    assert len(set(chosen)) > 110
