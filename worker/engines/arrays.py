@@ -60,7 +60,8 @@ def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
     """Give the task the settings of a new run. The runs of a sweep may share one task."""
     arguments = accepted(task.train, epochs=training.epochs).keys() - _own_defaults(task)
     keys = TrainingKeys(training, arguments)
-    shared = _Shared(keys, Seeding(task), EvaluationMode(task.corrects_mode))
+    may_vary = bool(accepted(task.evaluate, version=0, state_of=None))
+    shared = _Shared(keys, Seeding(task), EvaluationMode(task.corrects_mode, may_vary))
     vars(task)["_of_run"] = shared
     task.training = keys.outside_turns
     return shared

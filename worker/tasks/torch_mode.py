@@ -20,8 +20,10 @@ Metrics = dict[str, float]
 class EvaluationMode:
     """Runs the evaluations of one task. All threads share this object."""
 
-    def __init__(self, corrects: bool) -> None:
+    def __init__(self, corrects: bool, may_vary: bool = False) -> None:
+        """may_vary: whether later evaluations may call other models than the first one."""
         self._watches = corrects
+        self._may_vary = may_vary
         #: The calls that the last evaluation needed corrected.
         self._calls: Calls = "without gradients"
         self._warn = WarnOnce()
@@ -45,7 +47,7 @@ class EvaluationMode:
             watch = Watch("none", has_statistics)
             metrics = watch.run(evaluate)
         self._calls = watch.calls
-        self._watches = not watch.is_careful()
+        self._watches = self._may_vary or not watch.is_careful()
         self._tell(watch)
         return metrics
 
@@ -58,7 +60,8 @@ class EvaluationMode:
         if layers := watch.layers_in_training():
             self._warn(
                 f"evaluate() runs {' and '.join(layers)} in training mode, so its metrics are not "
-                "those of the saved model. Call model.eval() in evaluate()."
+                "those of the saved model. Call model.eval() in evaluate(). If you want this, set "
+                "corrects_mode = False in the task."
             )
 
 

@@ -140,6 +140,12 @@ def test_earlier_evaluations_do_not_decide_the_result():
         assert watched(evaluate, mode) == watched(evaluate)
 
 
+def test_an_evaluation_that_may_vary_is_watched_after_a_careful_start():
+    mode = EvaluationMode(corrects=True, may_vary=True)
+    careful = watched(lambda: measure(network().eval()), mode)
+    assert watched(lambda: measure(network()), mode) == careful
+
+
 def test_statistics_that_are_not_among_the_weights_come_from_the_batch():
     def careful():
         model = network()
