@@ -6,13 +6,14 @@ This module imports PyTorch only inside methods, so every process can import it.
 from __future__ import annotations
 
 import copy
+import dis
 import hashlib
 import importlib.util
 import inspect
 import sys
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 import numpy as np
@@ -234,26 +235,45 @@ def _as_text(model: Any, loss: Any, precision: Precision | None) -> str:
         texts.append(repr(module))
         kinds += map(type, module.modules())
         # The text of many layers lacks settings, such as the number of heads or an adapter's scale.
-        settings = repr([_settings_of(layer) for layer in module.modules()])
+        # A model's texts are often paths.
+        kinds_of_values = (int, float, str) if module is loss else (int, float)
+        settings = repr([_settings_of(layer, kinds_of_values) for layer in module.modules()])
         texts.append(f"settings: {hashlib.sha256(settings.encode()).hexdigest()}")
     if _is_module(loss):
         texts.append(repr(dict(loss.named_buffers())))
     return comments_on(texts, kinds)
 
 
-def _settings_of(layer: Any) -> list[tuple[str, object]]:
-    """Returns the layer's public attributes that consist of numbers."""
+def _settings_of(layer: Any, kinds: tuple[type, ...]) -> list[tuple[str, object]]:
+    """Returns the layer's public attributes that consist of these kinds of values, and that only
+    its ``__init__`` sets. Others may change whenever the user calls the model.
+    """
 
     def is_setting(value: object) -> bool:
         if isinstance(value, dict | tuple):
             return all(map(is_setting, value.values() if isinstance(value, dict) else value))
-        return isinstance(value, int | float)
+        return isinstance(value, kinds)
 
+    kind: type = type(layer)
     return sorted(
         (name, value)
         for name, value in vars(layer).items()
-        if name[0] != "_" and name != "training" and (is_setting(value) or name == "reduction")
+        if name[0] != "_" and is_setting(value) and name not in _set_later(kind)
     )
+
+
+@lru_cache(maxsize=256)
+def _set_later(kind: type) -> set[str]:
+    """Returns the attributes that methods assign after the object was made."""
+    return {
+        instruction.argval
+        for one in kind.__mro__
+        for name, member in vars(one).items()
+        if name not in ("__init__", "__setstate__") and inspect.isfunction(member)
+        if inspect.isfunction(method := inspect.unwrap(member))
+        for instruction in dis.get_instructions(method)
+        if instruction.opname == "STORE_ATTR"
+    }
 
 
 def _copy_of(model: Any) -> nn.Module:

@@ -14,6 +14,7 @@ from torch.nn.functional import cross_entropy  # noqa: E402
 from torch.utils.data import StackDataset, default_collate  # noqa: E402
 
 import fluffle as fl  # noqa: E402
+from fluffle.worker.training.interface import Job  # noqa: E402
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402
 
 QUICK = {"clock": "virtual", "slots": 1, "progress": False, "clients": 4, "validation": 0.0}
@@ -82,6 +83,31 @@ def test_ignored_targets_are_not_in_the_confusion_matrix(ignored):
     loss = nn.CrossEntropyLoss(ignore_index=ignored)
     trainer = trainer_of(fl.torch_task(cnn, pictures(40), (x, y), loss=loss))
     assert trainer.confusion(trainer.initial()).sum(axis=1).tolist() == y[15:].bincount().tolist()
+
+
+def test_another_loss_is_a_mean_over_examples():
+    def of_texts(model, batch):
+        logits = model(batch["input_ids"]).logits.transpose(1, 2)
+        return cross_entropy(logits, batch["labels"], reduction="sum") / len(logits)
+
+    task = fl.torch_task(LanguageModel, texts(), texts(), step=of_texts)
+    trainers = [trainer_of(task, batch_size=size) for size in (1, 64)]
+    small, whole = (one.evaluate(one.initial())[0]["loss"] for one in trainers)
+    assert small == pytest.approx(whole, rel=1e-5)
+
+
+@pytest.mark.parametrize("has_value", [True, False])
+def test_an_own_loss_without_targets_counts_if_it_has_a_value(has_value):
+    class Own(nn.Module):
+        ignore_index = None
+
+        def forward(self, outputs, y):
+            return outputs.square().mean() if has_value else cross_entropy(outputs, y)
+
+    x, y = pictures(40)
+    y[20:] = -100
+    trainer = trainer_of(fl.torch_task(cnn, (x, y), (x, y), loss=Own()))
+    assert ("loss" in trainer.train(trainer.initial(), Job("1", 1, 0)).metrics) == has_value
 
 
 def test_test_examples_without_any_target_are_refused():

@@ -462,6 +462,7 @@ class Scaled(nn.Module):
         self.scaling = {"default": scale}
 
     def forward(self, x: Any) -> Any:
+        self.batch_size = len(x)
         return x * self.scaling["default"]
 
 
@@ -480,6 +481,24 @@ def test_each_run_keeps_its_own_model(tmp_path: Path) -> None:
         _ = fl.load(tmp_path / "first").model
     with pytest.raises(fl.UserError, match=r"accept.changes"):
         run(-1.0, "first")
+
+
+def test_a_prediction_changes_no_task_but_a_text_in_its_loss_does(tmp_path: Path) -> None:
+    class Own(nn.CrossEntropyLoss):
+        def __init__(self, mode: str) -> None:
+            super().__init__()
+            self.mode = mode
+
+    def run(mode: str) -> fl.Run:
+        task = fl.torch_task(model, DATA, TEST, loss=Own(mode))
+        return fl.run(task=task, clients=2, versions=1, out=tmp_path / "run", **QUICK)
+
+    model = flat(4, Scaled(1.0))
+    first = run("a")
+    model(X[:5])
+    assert run("a").id == first.id
+    with pytest.raises(fl.UserError, match=r"accept.changes"):
+        run("b")
 
 
 def test_owners_are_one_for_each_example_and_need_their_partition() -> None:

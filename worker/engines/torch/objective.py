@@ -48,10 +48,11 @@ class Objective:
         self.takes_classes = kind in _OF_CLASSES and not self.has_step
         #: Whether the loss applies a softmax to the outputs.
         self.takes_logits = kind in _OF_CLASSES[:2] and not self.has_step
-        self._ignored: int = getattr(self._loss, "ignore_index", -100)
+        ignored = getattr(self._loss, "ignore_index", None)
+        self._ignored = ignored if isinstance(ignored, int) else -100
         self._loss_of_step: Any = None
-        #: Whether the newest step was that of a language model, which predicts no first token.
-        self._predicts_next = False
+        #: The class name of the newest step's result, if this result has a loss and logits.
+        self._output_kind = ""
         #: The outputs from which the newest loss was computed.
         self.outputs: Any = None
 
@@ -75,7 +76,7 @@ class Objective:
             self._loss_of_step, outputs = stepped
             return outputs
         self._loss_of_step = getattr(stepped, "loss", stepped)
-        self._predicts_next = "CausalLMOutput" in type(stepped).__name__
+        self._output_kind = type(stepped).__name__ if hasattr(stepped, "logits") else ""
         if stepped is not None and self._loss_of_step is None:
             raise UserError(_without_loss(batch))
         return getattr(stepped, "logits", None)
@@ -109,7 +110,7 @@ class Objective:
         outputs = self.outputs
         y = self._fitted(batch.y, outputs)
         targets = self._targets(y)
-        means = {"loss": Mean(loss.detach(), self._weight_of_loss(targets, size))}
+        means = {"loss": Mean(loss.detach(), self._weight_of_loss(loss, targets, size))}
         if self._task.metrics is None:
             accuracy = self._accuracy(outputs, y, size)
             return means if accuracy is None else means | {"accuracy": accuracy}
@@ -127,14 +128,24 @@ class Objective:
         may_be_classes = self.takes_classes or self.has_step or self._has_own_loss
         if not (may_be_classes and isinstance(y, torch.Tensor) and y.dtype == torch.int64):
             return None
-        return Targets(y[:, 1:] if self._predicts_next and y.ndim == 2 else y, self._ignored)
+        return Targets(y, self._ignored)
 
-    def _weight_of_loss(self, targets: Targets | None, size: int) -> SupportsFloat:
+    def _weight_of_loss(
+        self, loss: torch.Tensor, targets: Targets | None, size: int
+    ) -> SupportsFloat:
         """Returns the number by which the loss has divided, so that batch sizes change no mean."""
-        if targets is None or getattr(self._loss, "reduction", "mean") != "mean":
+        if targets is None:
             return size
-        of_classes = getattr(self._loss, "weight", None) if self.takes_classes else None
-        return targets.number() if of_classes is None else targets.weight(of_classes)
+        if self.takes_classes and getattr(self._loss, "reduction", "mean") == "mean":
+            of_classes = getattr(self._loss, "weight", None)
+            return targets.number() if of_classes is None else targets.weight(of_classes)
+        if self._output_kind and getattr(self.outputs, "shape", ())[:-1] == targets.y.shape:
+            # As in transformers, whose language models predict no first token.
+            is_shifted = "CausalLMOutput" in self._output_kind
+            return (targets._replace(y=targets.y[..., 1:]) if is_shifted else targets).number()
+        # Nothing shows by what another loss divides. Without targets, it may be 0 / 0.
+        weight: SupportsFloat = size * (targets.counted().any() | ~loss.isnan())
+        return weight
 
     def _fitted(self, y: Nested, outputs: Nested) -> Nested:
         """Returns targets in the form of the outputs. PyTorch would compare each of n outputs of
