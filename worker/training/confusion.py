@@ -32,13 +32,17 @@ def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
 
 
 def counted(
-    plan: Plan, outputs_of: Callable[[NDArray[np.int32]], Nested], batch: int = EVALUATION_BATCH
+    plan: Plan,
+    outputs_of: Callable[[NDArray[np.int32]], Nested],
+    batch: int = EVALUATION_BATCH,
+    ignored: int = -1,
 ) -> NDArray[np.int64] | None:
     """Returns how often each class was predicted for the test examples of each true class, shape
     (classes, classes). Rows are true classes, and columns are predicted classes. Returns None if
     the task is not a classification with one class for each example, or if it has too many classes.
 
-    outputs_of: returns the model's outputs for at most ``batch`` test examples.
+    outputs_of: returns the model's outputs for at most ``batch`` test examples. ignored: a label
+    that the loss leaves out. Like negative labels, it is not counted.
     """
     task = load_task(plan)
     indices = test_indices(plan, task)
@@ -46,8 +50,7 @@ def counted(
     if true is None or true.dtype.kind not in "iu":
         return None
     true = true[indices].astype(np.int64)
-    # Losses can ignore a label. It is usually negative.
-    has_class = (true >= 0) & (true != getattr(task.loss, "ignore_index", -1))
+    has_class = (true >= 0) & (true != ignored)
     indices = indices[has_class]
     true = true[has_class]
     if not len(indices):

@@ -204,8 +204,7 @@ def _check_outputs(trainer: TorchTrainer, part: str, outputs: object) -> None:
     if labels.dtype.kind not in "iu":
         return
     classes = outputs.shape[1]
-    ignored = getattr(task.loss, "ignore_index", -100)
-    wrong = np.argwhere(((labels < 0) | (labels >= classes)) & (labels != ignored))
+    wrong = np.argwhere(((labels < 0) | (labels >= classes)) & (labels != objective.ignored))
     if len(wrong):
         where = example_with(task, part, int(wrong[0][0]), f"the label {labels[tuple(wrong[0])]}")
         layout = " PyTorch takes the classes from axis 1." if outputs.ndim > 2 else ""

@@ -49,7 +49,8 @@ class Objective:
         #: Whether the loss applies a softmax to the outputs.
         self.takes_logits = kind in _OF_CLASSES[:2] and not self.has_step
         ignored = getattr(self._loss, "ignore_index", None)
-        self._ignored = ignored if isinstance(ignored, int) else -100
+        #: The target that marks a place without a class.
+        self.ignored = ignored if isinstance(ignored, int) else -100
         self._loss_of_step: Any = None
         #: The class name of the newest step's result, if this result has a loss and logits.
         self._output_kind = ""
@@ -128,7 +129,7 @@ class Objective:
         may_be_classes = self.takes_classes or self.has_step or self._has_own_loss
         if not (may_be_classes and isinstance(y, torch.Tensor) and y.dtype == torch.int64):
             return None
-        return Targets(y, self._ignored)
+        return Targets(y, self.ignored)
 
     def _weight_of_loss(
         self, loss: torch.Tensor, targets: Targets | None, size: int
@@ -172,7 +173,7 @@ class Objective:
             return None
         if outputs.ndim < 2 or y.shape != outputs.shape[:1] + outputs.shape[2:]:
             return None
-        return Targets(y, self._ignored).accuracy(outputs.argmax(1))
+        return Targets(y, self.ignored).accuracy(outputs.argmax(1))
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from fluffle.worker.engines.torch.tensors import view_of
 
 
 class Targets(NamedTuple):
-    """The numbers of classes, and the number that marks a place without a target."""
+    """The true classes of a batch, and the value that marks a place without a class."""
 
     y: torch.Tensor
     ignored: int
@@ -36,7 +36,8 @@ class Targets(NamedTuple):
         if self.y.ndim == 1:
             return Mean(_Hits(self, right), _Number(self))
         counted = self.counted()
-        return Mean((right & counted).sum() / counted.sum(), counted.sum())
+        number = counted.sum()
+        return Mean((right & counted).sum() / number, number)
 
 
 # With one target for each example, the tensors are small enough to keep until the values are read.

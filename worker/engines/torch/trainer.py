@@ -260,7 +260,7 @@ class TorchTrainer(ModelTrainer):
 
         with on_one_core(), torch.no_grad():
             self._load(self._checked(self._whole_of(weights)), training=False)
-            return counted(self.plan, outputs_of, self._evaluation_batch)
+            return counted(self.plan, outputs_of, self._evaluation_batch, self.objective.ignored)
 
     @property
     def _evaluation_batch(self) -> int:
