@@ -6,27 +6,26 @@ This module imports PyTorch only inside methods, so every process can import it.
 from __future__ import annotations
 
 import copy
-import dis
-import hashlib
 import importlib.util
 import inspect
 import sys
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.errors import describe
-from fluffle.plugins.code_files import GIVEN, comments_on
+from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
 from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch_data import Part, clients_of, owners_as_in, part_of
+from fluffle.worker.tasks.torch_description import described, is_module
 
 if TYPE_CHECKING:
     from torch import nn
@@ -187,10 +186,13 @@ def torch_task(
         )
 
     if owners is not None and np.ndim(owners) != 1:
-        raise UserError("owners must have one value for each training example, as train['client']")
+        raise UserError(
+            "owners must have one value for each training example. For a column, pass its values, "
+            "such as train['client']."
+        )
 
     def made(self: TorchTask) -> nn.Module:
-        return _copy_of(model) if _is_module(model) else model()
+        return _copy_of(model) if is_module(model) else model()
 
     functions = {
         "loss": loss,
@@ -209,7 +211,7 @@ def torch_task(
         "test": lambda self: test,
         "metrics": metrics,
         "mixed_precision": mixed_precision,
-        GIVEN: _as_text(model, loss, mixed_precision),
+        GIVEN: described(model, loss, mixed_precision),
     }
     own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}
     if owners is not None:
@@ -219,61 +221,6 @@ def torch_task(
     elif clients := clients_of(train):
         own |= {"is_natural": True, "clients_of_data": len(clients)}
     return type("TorchTask", (TorchTask,), own)
-
-
-def _is_module(given: object) -> bool:
-    return hasattr(given, "state_dict") and not inspect.isclass(given)
-
-
-def _as_text(model: Any, loss: Any, precision: Precision | None) -> str:
-    """Describes what the text of the task's functions does not show, so that a run that continues
-    notices another layer or loss.
-    """
-    texts = [f"mixed_precision: {precision}"]
-    kinds = [model] if inspect.isclass(model) else []
-    for module in filter(_is_module, (model, loss)):
-        texts.append(repr(module))
-        kinds += map(type, module.modules())
-        # The text of many layers lacks settings, such as the number of heads or an adapter's scale.
-        # A model's texts are often paths.
-        kinds_of_values = (int, float, str) if module is loss else (int, float)
-        settings = repr([_settings_of(layer, kinds_of_values) for layer in module.modules()])
-        texts.append(f"settings: {hashlib.sha256(settings.encode()).hexdigest()}")
-    if _is_module(loss):
-        texts.append(repr(dict(loss.named_buffers())))
-    return comments_on(texts, kinds)
-
-
-def _settings_of(layer: Any, kinds: tuple[type, ...]) -> list[tuple[str, object]]:
-    """Returns the layer's public attributes that consist of these kinds of values, and that only
-    its ``__init__`` sets. Others may change whenever the user calls the model.
-    """
-
-    def is_setting(value: object) -> bool:
-        if isinstance(value, dict | tuple):
-            return all(map(is_setting, value.values() if isinstance(value, dict) else value))
-        return isinstance(value, kinds)
-
-    kind: type = type(layer)
-    return sorted(
-        (name, value)
-        for name, value in vars(layer).items()
-        if name[0] != "_" and is_setting(value) and name not in _set_later(kind)
-    )
-
-
-@lru_cache(maxsize=256)
-def _set_later(kind: type) -> set[str]:
-    """Returns the attributes that methods assign after the object was made."""
-    return {
-        instruction.argval
-        for one in kind.__mro__
-        for name, member in vars(one).items()
-        if name not in ("__init__", "__setstate__") and inspect.isfunction(member)
-        if inspect.isfunction(method := inspect.unwrap(member))
-        for instruction in dis.get_instructions(method)
-        if instruction.opname == "STORE_ATTR"
-    }
 
 
 def _copy_of(model: Any) -> nn.Module:
