@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,31 @@ def test_a_forgotten_eval_gives_the_metrics_of_the_saved_model(
     assert (forgets.loss, forgets.accuracy) == (careful.loss, careful.accuracy)
     assert forgets.accuracy > 0.9
     assert sum("model.eval()" in str(one.message) for one in warned) == 1
+
+
+@pytest.mark.filterwarnings("ignore:evaluate")
+def test_a_forgotten_eval_is_corrected_beside_a_failing_client_and_in_a_continued_run(
+    tmp_path: Path,
+) -> None:
+    code = COPIED.replace("nn.ReLU()", "nn.BatchNorm2d(8), nn.Dropout(0.5), nn.ReLU()")
+    code = code.replace(
+        "        model, mine =", '        assert client != "3"\n        model, mine ='
+    )
+    (tmp_path / "my_task.py").write_text(code)
+    mine = runpy.run_path(str(tmp_path / "my_task.py"))
+    x, y = map(torch.from_numpy, mine["images"](2, 400))
+    for versions in (12, 24):
+        finished = fl.run(
+            task="my_task.py:MyTask", code=tmp_path, out=tmp_path / "run", clients=4, slots=4,
+            versions=versions, learning_rate=0.05, progress=False,
+        )  # fmt: skip
+        saved = mine["network"]().eval()
+        saved.load_state_dict({key: torch.tensor(one) for key, one in finished.model.items()})
+        loss = nn.functional.cross_entropy(saved(x), y).item()
+        assert finished.summary["versions"] == versions
+        assert finished.loss == pytest.approx(loss, rel=1e-4)
+        assert finished.accuracy > 0.9
+    assert [one["client"] for one in finished.summary["failed_clients"]] == ["3"]
 
 
 def task_with(state: dict[str, Any]) -> type[fl.ArrayTask]:
