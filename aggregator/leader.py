@@ -43,8 +43,8 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.disk_space import room_for_updates
 from fluffle.aggregator.intake import Intake, Unusable
+from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.aggregator.ledger.record import MAX_DEVICE_NAME, record_device
-from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.observers.presence import Presence

@@ -13,11 +13,11 @@ from fluffle.aggregator.coordinator.selection import Arrival, Selector
 from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.disk import writing
-from fluffle.aggregator.ledger.privacy import INITIAL_CAVEAT, noise_of, require_accounting
+from fluffle.aggregator.ledger.facts.privacy import INITIAL_CAVEAT, noise_of, require_accounting
+from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
 from fluffle.aggregator.ledger.record import write_record
 from fluffle.aggregator.ledger.rollback import first_weights
-from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.observers.base import Observer
@@ -30,7 +30,7 @@ from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.messages import order
-from fluffle.schemas.training import ENGINE_NAMES
+from fluffle.schemas.tables.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)
 

@@ -17,14 +17,7 @@ from pydantic import (
 )
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
-from fluffle.schemas.aggregation import STORED, Aggregation, keeps_fedbuff
 from fluffle.schemas.consistency import check_consistent
-from fluffle.schemas.data import VALIDATION, PartitionTable, TaskTable
-from fluffle.schemas.devices import DevicesTable
-from fluffle.schemas.participation import LONGEST_TURN_S, ParticipationTable
-from fluffle.schemas.privacy import PrivacyTable
-from fluffle.schemas.secure import SecureTable
-from fluffle.schemas.steps import Steps
 from fluffle.schemas.stored import of_earlier
 from fluffle.schemas.table import (
     Fraction,
@@ -35,7 +28,14 @@ from fluffle.schemas.table import (
     Table,
     idle_keys,
 )
-from fluffle.schemas.training import TrainingTable, WeightsTable
+from fluffle.schemas.tables.aggregation import STORED, Aggregation, keeps_fedbuff
+from fluffle.schemas.tables.data import VALIDATION, PartitionTable, TaskTable
+from fluffle.schemas.tables.devices import DevicesTable
+from fluffle.schemas.tables.participation import LONGEST_TURN_S, ParticipationTable
+from fluffle.schemas.tables.privacy import PrivacyTable
+from fluffle.schemas.tables.secure import SecureTable
+from fluffle.schemas.tables.steps import Steps
+from fluffle.schemas.tables.training import TrainingTable, WeightsTable
 
 #: Warns of keys without an effect.
 log = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ class Experiment(Table):
     weights: WeightsTable | None = None
     devices: DevicesTable | None = None
     cost: CostTable | None = None
-    #: Steps that clients apply to an update before they send it; see schemas/steps.py.
+    #: Steps that clients apply to an update before they send it; see schemas/tables/steps.py.
     update: Steps | None = None
     privacy: PrivacyTable | None = None
     secure_aggregation: SecureTable | None = None

@@ -16,7 +16,7 @@ the masks with the same weights. The aggregator subtracts the helper's sum from 
 
     sum_k w_k y_k - sum_k w_k r_k = sum_k w_k round(s x_k)   mod 2^32
 
-The result is exact if the right side is within ±2^31 (``fluffle.schemas.secure.scale_of``). The
+The result is exact if the right side is within ±2^31 (``scale_of`` in ``tables/secure.py``). The
 helper also adds a small random number to each value, the ``blur``. Without the ``blur``, the last
 digits of a sum could reveal a single update.
 

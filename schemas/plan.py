@@ -7,15 +7,15 @@ from typing import Annotated, Literal
 
 from pydantic import Field, PrivateAttr
 
-from fluffle.schemas.algorithms import Asks, asked_of_clients, state_of
-from fluffle.schemas.data import PartitionTable, TaskTable
-from fluffle.schemas.devices import DevicesTable
 from fluffle.schemas.experiment import EvaluationTable, Experiment
 from fluffle.schemas.run_task import RunTask
-from fluffle.schemas.secure import SecurePlan, secure_plan
-from fluffle.schemas.steps import Steps, remembers
 from fluffle.schemas.table import Range, Table
-from fluffle.schemas.training import TrainingTable, WeightsTable
+from fluffle.schemas.tables.algorithms import Asks, asked_of_clients, state_of
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.devices import DevicesTable
+from fluffle.schemas.tables.secure import SecurePlan, secure_plan
+from fluffle.schemas.tables.steps import Steps, remembers
+from fluffle.schemas.tables.training import TrainingTable, WeightsTable
 
 
 class Plan(Table):

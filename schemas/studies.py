@@ -17,8 +17,8 @@ from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import CodeFiles, code_sha256
 from fluffle.schemas.fields import Strict
 from fluffle.schemas.letters import Letter
-from fluffle.schemas.participation import Resident
 from fluffle.schemas.plan import Plan
+from fluffle.schemas.tables.participation import Resident
 
 MAX_FILES = 100
 MAX_PURPOSE = 2000

@@ -31,7 +31,7 @@ from fluffle.schemas import (
 from fluffle.schemas.extras import extras_in
 from fluffle.schemas.messages import INITIALISE, FromWorker, assignment_id, resident_update_id
 from fluffle.schemas.site_metrics import is_mean, site_of
-from fluffle.schemas.steps import UpdateStep
+from fluffle.schemas.tables.steps import UpdateStep
 from fluffle.schemas.tensors import Spec, is_float, misfit, spec
 
 #: The name of a tensor: its group, then up to eight parts, because a strategy may add parts.

@@ -133,11 +133,11 @@ from fluffle.schemas import (
     Tensors,
     UnmaskRequest,
 )
-from fluffle.schemas.aggregation import CustomParameters
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.decisions import UPDATES
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.site_metrics import EVALUATOR, is_mean, site_of, yardstick_of
+from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tensors import copied
 
 #: After this number of deadlines without a new version, the coordinator asks all sites to train

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from fluffle.schemas.participation import LONGEST_TURN_S
+from fluffle.schemas.tables.participation import LONGEST_TURN_S
 
 LEAST_S = 10.0
 ENOUGH = 5

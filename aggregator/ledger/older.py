@@ -7,8 +7,8 @@ sites joined.
 
 from __future__ import annotations
 
+from fluffle.aggregator.ledger.facts.sites import first_versions
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.sites import first_versions
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Experiment
 

@@ -26,7 +26,7 @@ import numpy as np
 from fluffle.base.durable import replace_file
 from fluffle.base.toml_text import to_toml
 from fluffle.schemas import Experiment
-from fluffle.schemas.device_tables import HARDWARE_COLUMNS, TRACE_COLUMNS, rows_of
+from fluffle.schemas.tables.device_tables import HARDWARE_COLUMNS, TRACE_COLUMNS, rows_of
 
 EXPERIMENT = "experiment.toml"
 ENVIRONMENT = "environment.json"

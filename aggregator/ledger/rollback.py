@@ -16,8 +16,8 @@ from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
+from fluffle.aggregator.ledger.facts.sites import first_versions
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.sites import first_versions
 from fluffle.aggregator.ledger.weights import Store
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of

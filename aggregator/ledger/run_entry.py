@@ -8,8 +8,8 @@ from contextlib import closing
 from pathlib import Path
 
 from fluffle.aggregator.ledger.database import Database
+from fluffle.aggregator.ledger.facts.privacy import new_secrets
 from fluffle.aggregator.ledger.leftovers import RECORDED, refuse_newer, refuse_without_run
-from fluffle.aggregator.ledger.privacy import new_secrets
 from fluffle.aggregator.ledger.provenance import check_unchanged
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.record import arithmetic

@@ -11,10 +11,10 @@ from __future__ import annotations
 import logging
 
 from fluffle.schemas import Experiment
-from fluffle.schemas.aggregation import AggregationTable, keys_of
-from fluffle.schemas.data import VALIDATION
-from fluffle.schemas.device_tables import is_path
 from fluffle.schemas.table import MayChange
+from fluffle.schemas.tables.aggregation import AggregationTable, keys_of
+from fluffle.schemas.tables.data import VALIDATION
+from fluffle.schemas.tables.device_tables import is_path
 
 _log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from fluffle.aggregator.ledger import sums
-from fluffle.aggregator.ledger.absent_clients import absent_clients
-from fluffle.aggregator.ledger.decline import decline_of
-from fluffle.aggregator.ledger.failed_clients import failed_clients
-from fluffle.aggregator.ledger.personal import personal
-from fluffle.aggregator.ledger.privacy import privacy_of
+from fluffle.aggregator.ledger.facts import sums
+from fluffle.aggregator.ledger.facts.absent_clients import absent_clients
+from fluffle.aggregator.ledger.facts.decline import decline_of
+from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
+from fluffle.aggregator.ledger.facts.personal import personal
+from fluffle.aggregator.ledger.facts.privacy import privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.record import trained_on
 from fluffle.aggregator.ledger.view import facts

@@ -16,13 +16,18 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Literal
 
-from fluffle.aggregator.ledger import sums
 from fluffle.aggregator.ledger.damage import blamed
-from fluffle.aggregator.ledger.personal import UNTOLD, OwnModels, own_models_at, with_own_models
+from fluffle.aggregator.ledger.facts import sums
+from fluffle.aggregator.ledger.facts.personal import (
+    UNTOLD,
+    OwnModels,
+    own_models_at,
+    with_own_models,
+)
+from fluffle.aggregator.ledger.facts.sites import Site, sites
+from fluffle.aggregator.ledger.facts.sums import Traffic, UpdateSums
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.seal import is_sealed
-from fluffle.aggregator.ledger.sites import Site, sites
-from fluffle.aggregator.ledger.sums import Traffic, UpdateSums
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.spread import CLIENT
 

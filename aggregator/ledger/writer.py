@@ -19,13 +19,13 @@ from pathlib import Path
 from fluffle.aggregator.coordinator.effects import Checkpoint, MakeVersion, SaveBuffer, UpdateRecord
 from fluffle.aggregator.ledger.archive import Archive, Place
 from fluffle.aggregator.ledger.client_cache import PREFIX, CacheFiles
+from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.aggregator.ledger.folds import insert_folds
 from fluffle.aggregator.ledger.older import OlderVersions, keeps_older
 from fluffle.aggregator.ledger.recorder import Replicates
 from fluffle.aggregator.ledger.retention import needed_files, new_best
 from fluffle.aggregator.ledger.run_entry import RunEntry
 from fluffle.aggregator.ledger.site_results import delete_means, insert_result, newest_yardstick
-from fluffle.aggregator.ledger.sums import Traffic
 from fluffle.aggregator.ledger.weights import StaleLeader, Store, begun
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.extras import is_built_in

@@ -12,7 +12,7 @@ from fluffle.aggregator.mechanisms.banded import BandedMf
 from fluffle.aggregator.mechanisms.base import Mechanism
 from fluffle.plugins.registry import MECHANISM, guarded
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.privacy import separation_of
+from fluffle.schemas.tables.privacy import separation_of
 
 
 class Gaussian:

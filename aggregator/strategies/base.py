@@ -22,8 +22,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, Protocol, runtime_checkable
 
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
-from fluffle.schemas.aggregation import AggregationTable
-from fluffle.schemas.algorithms import Asks
+from fluffle.schemas.tables.aggregation import AggregationTable
+from fluffle.schemas.tables.algorithms import Asks
 from fluffle.schemas.tensors import SENT, Spec, spec
 
 State = Tensors

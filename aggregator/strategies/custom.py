@@ -28,10 +28,10 @@ from fluffle.aggregator.strategies.extras import Order, methods_of
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import STRATEGY, blamed, guarded
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
-from fluffle.schemas.aggregation import AggregationTable, CustomParameters
 from fluffle.schemas.consistency import check_consistent
 from fluffle.schemas.extras import checked_extras
 from fluffle.schemas.messages import MAX_WORK
+from fluffle.schemas.tables.aggregation import AggregationTable, CustomParameters
 from fluffle.schemas.tensors import DTYPES, NAME, Array, misfit, not_finite, spec
 
 #: Properties of an experiment that a strategy's table may decide, with their keys.

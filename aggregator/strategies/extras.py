@@ -23,9 +23,9 @@ from fluffle.aggregator.strategies.base import State, Strategy
 from fluffle.plugins.registry import TASK
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import ClientUpdate, Experiment, UserError, transforms
-from fluffle.schemas.algorithms import ALGORITHMS
 from fluffle.schemas.extras import extras_in
-from fluffle.schemas.steps import UpdateStep
+from fluffle.schemas.tables.algorithms import ALGORITHMS
+from fluffle.schemas.tables.steps import UpdateStep
 from fluffle.schemas.tensors import Spec, spec
 from fluffle.schemas.transforms.base import is_trainable
 

@@ -29,8 +29,8 @@ from fluffle.aggregator.strategies.operations import (
     with_model,
 )
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
-from fluffle.schemas.algorithms import Asks
 from fluffle.schemas.table import NoEffect, Positive
+from fluffle.schemas.tables.algorithms import Asks
 
 _H = "server/h/"
 

@@ -34,7 +34,7 @@ from fluffle.aggregator.strategies.operations import (
 )
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
-from fluffle.schemas.algorithms import Asks
+from fluffle.schemas.tables.algorithms import Asks
 
 _NORM = "fednova/norm"
 

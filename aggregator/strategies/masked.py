@@ -35,8 +35,8 @@ from fluffle.aggregator.strategies.operations import (
 from fluffle.aggregator.strategies.staleness import Staleness, constant
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
 from fluffle.schemas.masking import SEAL, WORDS, Words, add_words, masked_spec, real
-from fluffle.schemas.secure import run_scale
-from fluffle.schemas.steps import Noise
+from fluffle.schemas.tables.secure import run_scale
+from fluffle.schemas.tables.steps import Noise
 from fluffle.schemas.tensors import FROZEN, Spec
 
 _TOTAL = "buffer/masked/total"

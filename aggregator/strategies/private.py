@@ -6,7 +6,7 @@ Private Recurrent Language Models, arXiv 1710.06963, Algorithm 1 with flat clipp
 
 The wrapped strategy must add up updates with weights of at most 1. So no update changes the sum by
 more than C. The division by the number of updates needs no noise, because this number does not
-depend on the data. ``fluffle.aggregator.ledger.privacy`` computes the resulting epsilon.
+depend on the data. ``fluffle.aggregator.ledger.facts.privacy`` computes the resulting epsilon.
 
 The noise of version t is z C y_t, where z is the noise multiplier. A matrix S relates the noise of
 different versions. (``fluffle.aggregator.mechanisms`` calls this matrix C.) s is the first column

@@ -15,7 +15,7 @@ from fluffle.aggregator.strategies.masked import Masked
 from fluffle.aggregator.strategies.plateau import Plateau
 from fluffle.aggregator.strategies.private import Private
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.aggregation import CustomParameters
+from fluffle.schemas.tables.aggregation import CustomParameters
 
 
 def make_strategy(experiment: Experiment, code: Path | None = None) -> Strategy:
@@ -58,7 +58,7 @@ def protected(
     """Returns the strategy. If the experiment has the table ``[privacy]``, the strategy clips
     updates and adds noise.
 
-    noise, column: the results of ``fluffle.aggregator.ledger.privacy.noise_of``.
+    noise, column: the results of ``fluffle.aggregator.ledger.facts.privacy.noise_of``.
     """
     table = experiment.privacy
     if table is None:

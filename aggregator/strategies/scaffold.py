@@ -33,8 +33,8 @@ from fluffle.aggregator.strategies.operations import (
 )
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, group
-from fluffle.schemas.algorithms import Asks
 from fluffle.schemas.table import NoEffect, Positive
+from fluffle.schemas.tables.algorithms import Asks
 from fluffle.schemas.tensors import named
 
 _C = "server/control"

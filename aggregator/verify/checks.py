@@ -20,7 +20,7 @@ from fluffle.aggregator.triggers.base import Held
 from fluffle.plugins.registry import TRIGGER
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, decode
 from fluffle.schemas.decisions import UPDATES, own_one
-from fluffle.schemas.privacy import separation_of
+from fluffle.schemas.tables.privacy import separation_of
 
 Check = Callable[[LedgerReader, Experiment], Iterator[str]]
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from fluffle.aggregator.ledger.facts.sums import rejected
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.sums import rejected
 from fluffle.broker.admin.inspection import NEWER, FederationView
 from fluffle.broker.parts import Parts
 from fluffle.schemas import DecodeError, GlobalModel, decode, tensors_sha256

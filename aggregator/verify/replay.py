@@ -20,7 +20,7 @@ import numpy as np
 from fluffle.aggregator.coordinator.admission import restored
 from fluffle.aggregator.coordinator.selection import client_order
 from fluffle.aggregator.ledger.archive import Place, read_kept
-from fluffle.aggregator.ledger.privacy import noise_of
+from fluffle.aggregator.ledger.facts.privacy import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.record import arithmetic

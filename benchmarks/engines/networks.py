@@ -10,7 +10,7 @@ from keras import Input, Model, Sequential, layers
 from parties import SimpleCnn
 
 from fluffle import Examples, Task
-from fluffle.worker.tasks.builtin import CifarCnn, MnistCnn
+from fluffle.worker.tasks.built_in.keras_tasks import CifarCnn, MnistCnn
 
 
 class Made(Task):

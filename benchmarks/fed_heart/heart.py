@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fluffle import Examples, Selection
-from fluffle.worker.tasks.builtin import HeartLr, standardised
+from fluffle.worker.tasks.built_in.keras_tasks import HeartLr, standardised
 
 
 class Flamby(HeartLr):

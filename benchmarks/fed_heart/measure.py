@@ -19,7 +19,7 @@ import numpy as np
 
 import fluffle as fl
 from fluffle.worker.datasets import load
-from fluffle.worker.tasks.builtin import standardised
+from fluffle.worker.tasks.built_in.keras_tasks import standardised
 
 HERE = Path(__file__).parent
 Settings = dict[str, Any]

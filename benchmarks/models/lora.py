@@ -89,7 +89,7 @@ def learned() -> list[Any]:
     """Returns the weights of a network that has learned upright digits. The weights are the same in
     every run.
     """
-    from fluffle.worker.training.building import seeded
+    from fluffle.worker.training.keras.building import seeded
 
     with seeded(0):
         model = network()

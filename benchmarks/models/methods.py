@@ -236,8 +236,8 @@ class _Model:
         import tensorflow as tf
 
         from fluffle.worker.tasks.registry import load_task
-        from fluffle.worker.training.building import seeded
-        from fluffle.worker.training.weight_groups import travel_of
+        from fluffle.worker.training.keras.building import seeded
+        from fluffle.worker.training.keras.weight_groups import travel_of
 
         task = load_task(plan)
         with seeded(plan.seed):
@@ -253,7 +253,7 @@ class _Model:
         the client keeps its whole own model. With other methods, the client keeps only some
         weights, and takes all others from the global model.
         """
-        from fluffle.worker.training.variables import parameters_of, values_of
+        from fluffle.worker.training.keras.variables import parameters_of, values_of
 
         ditto = "ditto/"
         own = {k.removeprefix(ditto): a for k, a in state.items() if k.startswith(ditto)}

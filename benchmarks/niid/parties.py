@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fluffle.worker.tasks.builtin import MnistLr
+from fluffle.worker.tasks.built_in.keras_tasks import MnistLr
 
 if TYPE_CHECKING:
     import keras

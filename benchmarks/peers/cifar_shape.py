@@ -7,7 +7,7 @@ from __future__ import annotations
 import numpy as np
 
 from fluffle import Examples
-from fluffle.worker.tasks.builtin import CifarCnn
+from fluffle.worker.tasks.built_in.keras_tasks import CifarCnn
 
 
 class CifarShape(CifarCnn):

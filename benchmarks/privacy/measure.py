@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.aggregator.ledger.privacy import epsilons
+from fluffle.aggregator.ledger.facts.privacy import epsilons
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment

@@ -111,9 +111,10 @@ def streamed(name: str, read: Callable[[Any, Any, str], Any]) -> Callable[[], ob
     import tensorflow as tf
 
     from fluffle.plugins.user_code import give
+    from fluffle.worker.data.structure import Examples
     from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
     from fluffle.worker.tasks.registry import TASKS, load_task
-    from fluffle.worker.tasks.task import Examples, StreamedTask
+    from fluffle.worker.tasks.task import StreamedTask
 
     examples, _ = WORK[name]
     model_of = TASKS[name]

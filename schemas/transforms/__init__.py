@@ -19,7 +19,7 @@ from fluffle.schemas.transforms.custom import Custom
 from fluffle.schemas.transforms.sparse import Sparsify
 
 if TYPE_CHECKING:
-    from fluffle.schemas.steps import UpdateStep
+    from fluffle.schemas.tables.steps import UpdateStep
 
 __all__ = ["Draws", "apply", "check", "restore", "sent_spec"]
 

@@ -29,15 +29,16 @@ if TYPE_CHECKING:
     from fluffle.sweeps.halving import Halving
     from fluffle.sweeps.random_search import Range
     from fluffle.sweeps.sweep import Sweep, SweepStopped, sweep
+    from fluffle.worker.data.client_data import ClientData
+    from fluffle.worker.data.structure import Examples
     from fluffle.worker.files.arrays import read_npz
     from fluffle.worker.files.data_sets import load_data, read_hub
     from fluffle.worker.files.images import read_images
     from fluffle.worker.files.tables import read_csv, read_parquet
     from fluffle.worker.tasks.arrays import ArrayTask
-    from fluffle.worker.tasks.client_data import ClientData
-    from fluffle.worker.tasks.from_keras import keras_task
-    from fluffle.worker.tasks.task import Examples, StreamedTask, Task
-    from fluffle.worker.tasks.torch_task import TorchTask, torch_task
+    from fluffle.worker.tasks.keras.from_keras import keras_task
+    from fluffle.worker.tasks.task import StreamedTask, Task
+    from fluffle.worker.tasks.torch.task import TorchTask, torch_task
     from fluffle.worker.training.algorithms.base import After, Algorithm, Phase, Turn
 
 #: The public names: of runs, sweeps, tasks, data, clients' training, and aggregation.
@@ -73,15 +74,16 @@ _MODULES = {
     "fluffle.api": ("Stopped", "load", "one_turn", "run"),
     "fluffle.sweeps.sweep": ("Sweep", "SweepStopped", "sweep"),
     "fluffle.schemas": ("ClientUpdate", "Experiment", "Tensors", "UserError"),
+    "fluffle.worker.data.client_data": ("ClientData",),
+    "fluffle.worker.data.structure": ("Examples",),
     "fluffle.worker.files.arrays": ("read_npz",),
     "fluffle.worker.files.data_sets": ("load_data", "read_hub"),
     "fluffle.worker.files.images": ("read_images",),
     "fluffle.worker.files.tables": ("read_csv", "read_parquet"),
     "fluffle.worker.tasks.arrays": ("ArrayTask",),
-    "fluffle.worker.tasks.client_data": ("ClientData",),
-    "fluffle.worker.tasks.from_keras": ("keras_task",),
-    "fluffle.worker.tasks.task": ("Examples", "StreamedTask", "Task"),
-    "fluffle.worker.tasks.torch_task": ("TorchTask", "torch_task"),
+    "fluffle.worker.tasks.keras.from_keras": ("keras_task",),
+    "fluffle.worker.tasks.task": ("StreamedTask", "Task"),
+    "fluffle.worker.tasks.torch.task": ("TorchTask", "torch_task"),
     "fluffle.worker.training.algorithms.base": ("After", "Algorithm", "Phase", "Turn"),
 }
 _HOMES = {name: module for module, names in _MODULES.items() for name in names}
@@ -92,9 +94,9 @@ OWN.update(
         "fluffle.selections": "fluffle.aggregator.selections.registry:SELECTIONS",
         "fluffle.triggers": "fluffle.aggregator.triggers.registry:TRIGGERS",
         "fluffle.mechanisms": "fluffle.aggregator.mechanisms.registry:MECHANISMS",
-        "fluffle.partitions": "fluffle.schemas.data:PARTITIONS",
-        "fluffle.algorithms": "fluffle.schemas.algorithms:ALGORITHMS",
-        "fluffle.update_steps": "fluffle.schemas.steps:STEPS",
+        "fluffle.partitions": "fluffle.schemas.tables.data:PARTITIONS",
+        "fluffle.algorithms": "fluffle.schemas.tables.algorithms:ALGORITHMS",
+        "fluffle.update_steps": "fluffle.schemas.tables.steps:STEPS",
         "fluffle.tasks": "fluffle.worker.tasks.registry:TASKS",
         "fluffle.datasets": "fluffle.worker.datasets:RECIPES",
     }

@@ -21,7 +21,7 @@ from fluffle.runner.launch import launch
 from fluffle.runner.placement import Placement
 from fluffle.schemas import ClientUpdate, Tensors, UserError
 from fluffle.sweeps.plan import is_sweep
-from fluffle.worker.tasks.origins import forget_logged
+from fluffle.worker.data.origins import forget_logged
 from fluffle.worker.tasks.registry import data_at, given_data
 
 if TYPE_CHECKING:

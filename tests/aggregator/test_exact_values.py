@@ -12,8 +12,8 @@ from fluffle.aggregator.coordinator.norms import finite
 from fluffle.aggregator.strategies.base import model_of, update_spec
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
-from fluffle.schemas.aggregation import strategies
 from fluffle.schemas.codec import pack, unpack
+from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tensors import group, named, spec
 
 RUN = RunStamp(run_id="r", run_started=0, epoch=1)

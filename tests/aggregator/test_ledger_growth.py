@@ -8,7 +8,7 @@ import pytest
 
 import fluffle.aggregator.ledger.writer
 from fluffle.aggregator.coordinator.effects import SaveBuffer
-from fluffle.aggregator.ledger import sums
+from fluffle.aggregator.ledger.facts import sums
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify

@@ -12,7 +12,7 @@ import pytest
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger import view
-from fluffle.aggregator.ledger.personal import own_models_at
+from fluffle.aggregator.ledger.facts.personal import own_models_at
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from rich.console import Console
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
-from fluffle.aggregator.ledger.privacy import ADJACENCY, epsilon, epsilons, noise_of
+from fluffle.aggregator.ledger.facts.privacy import ADJACENCY, epsilon, epsilons, noise_of
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.noise import from_seed
@@ -21,7 +21,7 @@ from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.monitor.display import print_summary
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, RunStamp, Tensors, UserError
-from fluffle.schemas.aggregation import strategies
+from fluffle.schemas.tables.aggregation import strategies
 
 KEY = b"ab" * 16
 PRIVACY = {"clip_norm": 2.0, "noise_multiplier": 0.5}

@@ -16,7 +16,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import ReplayResult, replay, verify
 from fluffle.schemas import UserError
-from fluffle.schemas.aggregation import strategies
+from fluffle.schemas.tables.aggregation import strategies
 from tests.aggregator.scripted import Federation
 
 COHORT = {"mode": "cohort", "sampling_rate": 0.5}

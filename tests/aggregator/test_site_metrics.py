@@ -10,7 +10,7 @@ import pytest
 
 from fluffle.aggregator.coordinator.site_means import LAG
 from fluffle.aggregator.coordinator.timers import FINAL_WAIT_S
-from fluffle.aggregator.ledger.far_sites import why_far
+from fluffle.aggregator.ledger.facts.far_sites import why_far
 from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.aggregator.verify import verify

@@ -17,7 +17,7 @@ import pytest
 from fluffle.aggregator.strategies.base import broadcast_of
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors
-from fluffle.schemas.aggregation import strategies
+from fluffle.schemas.tables.aggregation import strategies
 
 GOLDEN = Path(__file__).parent / "golden"
 STORIES = sorted(path.stem for path in GOLDEN.glob("*.json"))

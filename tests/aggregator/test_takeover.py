@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fluffle.aggregator.ledger.facts.sums import rejected
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.sums import rejected
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import replay, verify
 from fluffle.broker import Envelope
 from fluffle.schemas import Assignment, Tensors, UserError, decode
-from fluffle.schemas.aggregation import strategies
+from fluffle.schemas.tables.aggregation import strategies
 from tests.aggregator.scripted import Federation
 from tests.aggregator.test_replay import LARGER, NEEDS
 

@@ -1,4 +1,4 @@
-"""Programs and pickles that name modules by the paths of release 0.2.0."""
+"""Programs and pickles that name modules by the paths of earlier releases."""
 
 from __future__ import annotations
 
@@ -14,10 +14,16 @@ import fluffle
 from fluffle.base.old_paths import MOVED
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* has moved:FutureWarning")
+PATHS = [
+    pytest.param(old, new, marks=[pytest.mark.tensorflow] if ".keras." in new else [])
+    for old, new in MOVED.items()
+]
 
 
-@pytest.mark.parametrize(("old", "new"), [*MOVED.items(), ("live.runs", "monitor.live.runs")])
+@pytest.mark.parametrize(("old", "new"), [*PATHS, ("live.runs", "monitor.live.runs")])
 def test_an_old_path_gives_the_module_itself(old: str, new: str) -> None:
+    if new.endswith("torch_networks"):
+        pytest.importorskip("torch")
     module = importlib.import_module(f"fluffle.{old}")
     assert module is sys.modules[f"fluffle.{new}"]
     assert module.__spec__ is not None

@@ -14,7 +14,7 @@ import fluffle as fl
 from fluffle.config.experiment_file import load_experiment
 from fluffle.config.lookup import experiment_file, load_source, shipped
 from fluffle.config.sources import resolve
-from fluffle.schemas.device_tables import rows_of
+from fluffle.schemas.tables.device_tables import rows_of
 from tests.commands.test_commands import says
 from tests.docs import ROOT
 

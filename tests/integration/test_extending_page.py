@@ -30,7 +30,7 @@ INTERFACES = [
     "fluffle.schemas.transforms.base",
     "fluffle.monitor.tracking.tracker",
     "fluffle.worker.datasets.recipe",
-    "fluffle.worker.tasks.custom_partition",
+    "fluffle.worker.data.custom_partition",
     "fluffle.worker.tasks.task",
 ]
 

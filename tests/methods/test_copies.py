@@ -14,7 +14,7 @@ import fluffle as fl
 from fluffle.aggregator.strategies.base import broadcast_of, update_spec
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import Plan, RunStamp, tensors_sha256
-from fluffle.schemas.aggregation import strategies
+from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tensors import named
 from fluffle.worker.training.algorithms import registry
 from tests.aggregator.scripted import MODEL, noise

@@ -8,7 +8,7 @@ from graphlib import TopologicalSorter
 import grimp
 import pytest
 
-from fluffle.schemas.training import DEFAULT_ENGINE, ENGINE_NAMES
+from fluffle.schemas.tables.training import DEFAULT_ENGINE, ENGINE_NAMES
 from fluffle.worker.engines.registry import DEFAULT, ENGINES
 from tests.docs import ROOT
 

@@ -17,7 +17,7 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.commands.app import app
 from fluffle.results.export import export
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.tasks.registry import TASKS
 from tests.runs import write_run
 

@@ -97,8 +97,8 @@ def test_tensorflow_trains_the_models_whose_convolutions_it_computes_faster() ->
 from fluffle.worker.engines.runtime import configure
 configure(1, "jax")
 import networks
-from fluffle.schemas.data import PartitionTable
-from fluffle.worker.training.building import new_model
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.training.keras.building import new_model
 from fluffle.worker.engines.jax.support import is_slower
 for name, kind in vars(networks).items():
     if isinstance(kind, type) and kind.__module__ == "networks" and kind is not networks.Made:

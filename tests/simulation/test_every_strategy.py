@@ -12,7 +12,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import replay, verify
 from fluffle.schemas import Experiment
-from fluffle.schemas.aggregation import strategies
+from fluffle.schemas.tables.aggregation import strategies
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.tasks import registry
 from tests.toy import write_toy

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.ledger.privacy import epsilon
+from fluffle.aggregator.ledger.facts.privacy import epsilon
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.run_context import RunContext

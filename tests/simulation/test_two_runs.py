@@ -12,7 +12,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.results.export import read_weights
 from fluffle.schemas import Experiment, Plan
-from fluffle.schemas.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.tasks.registry import load_task
 

@@ -17,7 +17,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.worker import datasets
-from fluffle.worker.tasks import builtin
+from fluffle.worker.tasks.built_in import keras_tasks
 from tests.hub import without_hub
 
 library = pytest.importorskip("datasets")
@@ -38,9 +38,9 @@ def empty_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[N
     without_hub(monkeypatch, tmp_path / "library")
     monkeypatch.setenv("FLUFFLE_DATA", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
-    builtin._opened.cache_clear()
+    keras_tasks._opened.cache_clear()
     yield
-    builtin._opened.cache_clear()
+    keras_tasks._opened.cache_clear()
 
 
 def publish(name: str, config: str = "default", **splits: dict[str, Any]) -> None:

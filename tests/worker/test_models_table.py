@@ -28,7 +28,7 @@ from fluffle.worker.engines.tensorflow.trainer import Trainer, TrainingResult
 from fluffle.worker.services.answers import delta
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.interface import Job
-from fluffle.worker.training.saving import keras_model, save
+from fluffle.worker.training.keras.saving import keras_model, save
 from tests.worker.models import APPLICATIONS, BATCH, EXAMPLES, IDS, MODELS, task_of
 
 pytestmark = [pytest.mark.tensorflow]

@@ -21,9 +21,10 @@ from keras import layers
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors
-from fluffle.schemas.algorithms import ALGORITHMS, OF_STRATEGY
+from fluffle.schemas.tables.algorithms import ALGORITHMS, OF_STRATEGY
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
 
 pytestmark = pytest.mark.tensorflow

@@ -13,11 +13,13 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.schemas import Experiment, Plan, UserError, data
+from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.tables import data
 from fluffle.schemas.tensors import copied, spec
 from fluffle.worker.checks.metrics import check_metrics
-from fluffle.worker.engines.arrays import (
+from fluffle.worker.data.structure import count_of
+from fluffle.worker.engines.arrays.trainer import (
     NO_STRAGGLERS,
     accepted,
     begin_run,
@@ -30,7 +32,6 @@ from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.by_client import ByClient
 from fluffle.worker.tasks.named_arrays import own_arrays
 from fluffle.worker.tasks.registry import load_task, trying
-from fluffle.worker.tasks.structure import count_of
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.message_size import check_fits

@@ -16,10 +16,10 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import LossOrMetric
 from fluffle.worker.checks.missing_values import example_with, pieces
+from fluffle.worker.data.structure import Examples, is_structured, named_leaves
 from fluffle.worker.keras_internals import producer_of
-from fluffle.worker.tasks.losses import loss_of
-from fluffle.worker.tasks.structure import is_structured, named_leaves
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.keras.losses import loss_of
+from fluffle.worker.tasks.task import Task
 
 if TYPE_CHECKING:
     import keras

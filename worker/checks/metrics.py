@@ -8,7 +8,7 @@ import numpy as np
 
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.fields import MAX_METRICS
-from fluffle.worker.tasks.losses import named_accuracy
+from fluffle.worker.tasks.keras.losses import named_accuracy
 
 if TYPE_CHECKING:
     pass

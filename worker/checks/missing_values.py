@@ -18,9 +18,9 @@ from fluffle.plugins import user_code
 from fluffle.schemas import UserError
 from fluffle.schemas.tensors import is_float
 from fluffle.worker.aliases import Leaf, Nested, Tensor
-from fluffle.worker.tasks.clone import batch_of
-from fluffle.worker.tasks.declared import names_of
-from fluffle.worker.tasks.structure import mapped, named_leaves
+from fluffle.worker.data.declared import names_of
+from fluffle.worker.data.structure import mapped, named_leaves
+from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.task import Task, examples_of
 
 if TYPE_CHECKING:

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.base.sizes import MB, human_bytes
 from fluffle.schemas import Experiment
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.tensors import DTYPES
-from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Variable
 from fluffle.worker.keras_internals import layers_of, trainable_when_built
-from fluffle.worker.tasks.losses import loss_of
+from fluffle.worker.tasks.keras.losses import loss_of
 
 if TYPE_CHECKING:
     import keras
@@ -47,7 +47,7 @@ def _say_what_the_loss_takes(task: Task, model: keras.Model) -> None:
     import keras
 
     from fluffle.worker.checks.labels import kind_of, last_layer
-    from fluffle.worker.training.variables import has_own
+    from fluffle.worker.training.keras.variables import has_own
 
     loss = loss_of(task, model)
     layer = last_layer(model)
@@ -82,7 +82,7 @@ def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
     """
     from keras.optimizers import RMSprop
 
-    from fluffle.worker.training.variables import has_own
+    from fluffle.worker.training.keras.variables import has_own
 
     optimizer = model.optimizer if model.compiled else None
     if optimizer is None or has_own(model, "train_step"):
@@ -105,7 +105,7 @@ def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
 
 def _missing(optimizer: Any, training: TrainingTable) -> list[str]:
     """Returns the ``[training]`` settings that make clients use this Keras optimizer."""
-    from fluffle.worker.training.keras_optimizers import of_keras
+    from fluffle.worker.training.keras.optimizers import of_keras
 
     ours = of_keras(training)
     kind = type(optimizer)
@@ -140,7 +140,7 @@ def _short(value: object) -> str:
 
 def _say_what_travels_for_nothing(model: keras.Model) -> None:
     """Warn about weights of layers with ``trainable = False``, as in transfer learning."""
-    from fluffle.worker.training.weight_groups import paths_of
+    from fluffle.worker.training.keras.weight_groups import paths_of
 
     trainable = [v for layer in layers_of(model) for v in trainable_when_built(layer)]
     frozen = {id(v) for v in trainable if not v.trainable}

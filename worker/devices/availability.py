@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluffle.schemas.device_tables import Row, rows_of
-from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.tables.device_tables import Row, rows_of
+from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices.draws import generator
 
 #: A function (client, seconds since the run began) that returns the next time when the client is

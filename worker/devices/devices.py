@@ -12,8 +12,8 @@ from typing import Literal, get_args
 import numpy as np
 
 from fluffle.schemas import Plan
-from fluffle.schemas.device_tables import rows_of
-from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.tables.device_tables import rows_of
+from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices.availability import next_start
 from fluffle.worker.devices.draws import generator
 

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
 from fluffle.schemas import UserError
-from fluffle.schemas.training import DEFAULT_ENGINE, ENGINES_WITH_LANES
+from fluffle.schemas.tables.training import DEFAULT_ENGINE, ENGINES_WITH_LANES
 
 if TYPE_CHECKING:
     from fluffle.schemas import Experiment, Plan

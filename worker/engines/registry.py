@@ -1,13 +1,14 @@
 """The engines by name, and the trainer for a plan.
 
 A new engine needs a folder with a subclass of ``Engine``, and an entry in ``ENGINES``. The name
-also belongs in ``schemas/training.py``, because aggregators check experiments without this room.
+also belongs in ``schemas/tables/training.py``, because aggregators check experiments without this
+room.
 """
 
 from __future__ import annotations
 
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.engines.hardware import use_device
 from fluffle.worker.engines.interface import Engine
 from fluffle.worker.engines.jax.engine import JaxEngine
@@ -15,7 +16,7 @@ from fluffle.worker.engines.tensorflow.engine import TensorFlowEngine
 from fluffle.worker.engines.torch.engine import TorchEngine
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.torch_task import TorchTask
+from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.interface import LocalTrainer
 
 DEFAULT: Engine = TensorFlowEngine()

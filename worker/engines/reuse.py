@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, TypeGuard, cast
 import numpy as np
 
 from fluffle.schemas import Plan
-from fluffle.schemas.algorithms import ALGORITHMS
-from fluffle.schemas.data import PartitionTable
 from fluffle.schemas.experiment import EvaluationTable
+from fluffle.schemas.tables.algorithms import ALGORITHMS
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.data.structure import named_leaves
 from fluffle.worker.engines.hardware import use_device
 from fluffle.worker.engines.registry import engine_of, make_trainer
 from fluffle.worker.tasks.registry import TASKS, load_task
-from fluffle.worker.tasks.structure import named_leaves
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.training.interface import LocalTrainer
 

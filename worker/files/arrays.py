@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
+from fluffle.worker.data.client_data import ClientData, doubts_about_empty
 from fluffle.worker.files.folders import (
     Patterns,
     check_clients,
@@ -25,7 +26,6 @@ from fluffle.worker.files.folders import (
 from fluffle.worker.files.names import doubts_about
 from fluffle.worker.files.remembered import remembered
 from fluffle.worker.files.understood import line, passed_over, several, shortened
-from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
 
 #: Usual names of the arrays with inputs and targets, in lower case and without "train" or "test".
 _NAMES = {

@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.worker import datasets
+from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.declared import numbered
 from fluffle.worker.datasets.hub import COLOR_MODES, Split
 from fluffle.worker.files.images import check_size
 from fluffle.worker.files.understood import line, numbers_of, several, some
-from fluffle.worker.tasks.client_data import ClientData
-from fluffle.worker.tasks.declared import numbered
 
 
 def load_data(name: str) -> tuple[ClientData, ClientData]:

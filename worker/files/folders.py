@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fluffle.schemas import UserError
+from fluffle.worker.data.client_data import in_order
+from fluffle.worker.data.declared import PART
 from fluffle.worker.files.understood import some
-from fluffle.worker.tasks.client_data import in_order
-from fluffle.worker.tasks.declared import PART
 
 #: Folders that operating systems create beside the user's own folders.
 _OF_SYSTEMS = ("__MACOSX", "@eaDir", "$RECYCLE.BIN")

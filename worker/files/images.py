@@ -12,6 +12,8 @@ import numpy as np
 
 from fluffle.base.errors import needs
 from fluffle.schemas import UserError
+from fluffle.worker.data.client_data import ClientData, doubts_about_empty
+from fluffle.worker.data.declared import ClassOrder, check_class_order, numbered
 from fluffle.worker.files.folders import (
     Patterns,
     check_clients,
@@ -21,8 +23,6 @@ from fluffle.worker.files.folders import (
 )
 from fluffle.worker.files.remembered import remembered
 from fluffle.worker.files.understood import line, numbers_of, passed_over, several, shortened
-from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
-from fluffle.worker.tasks.declared import ClassOrder, check_class_order, numbered
 
 _SHOWN_ENDINGS = ".png, .jpg, .jpeg, .tif, .bmp, .gif, .webp"
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.worker.data.declared import PART
 from fluffle.worker.files import cells
 from fluffle.worker.files.understood import several
-from fluffle.worker.tasks.declared import PART
 
 
 def without_point_zero(names: NDArray[np.str_]) -> NDArray[np.str_]:

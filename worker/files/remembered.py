@@ -19,10 +19,10 @@ import numpy as np
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.provenance import ExampleFacts
+from fluffle.worker.data import readings
+from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.facts import facts_of
 from fluffle.worker.files.earlier import arguments_of
-from fluffle.worker.tasks import readings
-from fluffle.worker.tasks.client_data import ClientData
-from fluffle.worker.tasks.facts import facts_of
 
 _log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from fluffle.schemas import UserError
-from fluffle.worker.tasks.declared import ClassOrder, check_class_order
+from fluffle.worker.data.declared import ClassOrder, check_class_order
 
 #: The largest number of records above the table, such as a title and comments.
 _ABOVE = 100

@@ -15,6 +15,8 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import needs, printable
 from fluffle.schemas import UserError
+from fluffle.worker.data.client_data import ClientData, doubts_about_empty
+from fluffle.worker.data.declared import ClassOrder, check_declared, numbered
 from fluffle.worker.files.folders import (
     Choice,
     Patterns,
@@ -40,8 +42,6 @@ from fluffle.worker.files.understood import (
     shortened,
     some,
 )
-from fluffle.worker.tasks.client_data import ClientData, doubts_about_empty
-from fluffle.worker.tasks.declared import ClassOrder, check_declared, numbered
 
 if TYPE_CHECKING:
     from fluffle.worker.files.columns import FileTable

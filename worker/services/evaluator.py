@@ -10,6 +10,7 @@ from fluffle.base.errors import contained, describe
 from fluffle.base.tracebacks import show_once
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
+from fluffle.worker.data.declared import among_sites
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.answers import failed_update, initial_update
@@ -17,7 +18,6 @@ from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import evaluation_of, measured
 from fluffle.worker.services.incoming import models, tell_unable
 from fluffle.worker.services.shutdown import Service, Shutdown
-from fluffle.worker.tasks.declared import among_sites
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.training.interface import LocalTrainer
 

@@ -24,18 +24,19 @@ from fluffle.plugins.code_files import files_of, hashes_of
 from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.provenance import DataDescription
-from fluffle.worker.engines.arrays import begin_run
+from fluffle.worker.data import readings
+from fluffle.worker.engines.arrays.trainer import begin_run
 from fluffle.worker.engines.hardware import REQUIRE_GPU, take_card
 from fluffle.worker.engines.registry import ENGINES, engine_for
 from fluffle.worker.engines.runtime import configure, engine_in_use
 from fluffle.worker.services.client_state import state_folder
 from fluffle.worker.services.job_slot import breakpoints_noted
-from fluffle.worker.tasks import readings, registry
+from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.description import describe as describe_data
 from fluffle.worker.tasks.pickling import reducer_for
 from fluffle.worker.tasks.task import examples_of
-from fluffle.worker.tasks.torch_settings import TorchSettings
+from fluffle.worker.tasks.torch.settings import TorchSettings
 
 #: A text that no other process has.
 _THIS_PROCESS = secrets.token_hex(8)

@@ -10,7 +10,7 @@ from collections import Counter
 from functools import partial
 
 from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan
-from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices import DeviceOutcome, Devices, attack_of
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.services import turn

@@ -35,7 +35,7 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.messages import order
-from fluffle.schemas.steps import Noise
+from fluffle.schemas.tables.steps import Noise
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services import turn as steps

@@ -57,7 +57,7 @@ from fluffle.schemas import (
 from fluffle.schemas.facts import HEADER
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.site_metrics import site_of
-from fluffle.schemas.steps import Clip
+from fluffle.schemas.tables.steps import Clip
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.policy import OpenPolicy, SitePolicy

@@ -24,15 +24,15 @@ from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
 from fluffle.schemas.tensors import dtype_name, model_groups
+from fluffle.worker.data.declared import names_of
 from fluffle.worker.engines.registry import TORCH
 from fluffle.worker.site.contribution import Contribution, shown
 from fluffle.worker.site.held_out import HeldOut
 from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.declared import names_of
 from fluffle.worker.tasks.named_arrays import own_arrays
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.tasks.torch_task import TorchTask
+from fluffle.worker.tasks.torch.task import TorchTask
 
 #: The folder for the models of all runs, in a site's folder.
 MODELS = "models"
@@ -114,7 +114,7 @@ class KeptModel:
             file = self.folder / "model.safetensors"
             TORCH.save(TORCH.model(plan, self._weights, personal), file)
             return file
-        from fluffle.worker.training.saving import keras_model, save
+        from fluffle.worker.training.keras.saving import keras_model, save
 
         file = self.folder / "model.keras"
         save(keras_model(plan, self._weights, personal), plan, file)

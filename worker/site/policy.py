@@ -77,9 +77,9 @@ from pydantic import (
 
 from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.secure import PublicKey
-from fluffle.schemas.steps import Clip, Custom, Noise, Sparsify, UpdateStep
 from fluffle.schemas.table import Positive, Table
+from fluffle.schemas.tables.secure import PublicKey
+from fluffle.schemas.tables.steps import Clip, Custom, Noise, Sparsify, UpdateStep
 
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-([01]\d|2[0-3]):([0-5]\d)")
 

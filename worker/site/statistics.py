@@ -28,11 +28,9 @@ from fluffle.base.names import distinct_names
 from fluffle.schemas.fields import MAX_METRIC
 from fluffle.schemas.statistics import MAX_CLASSES, MAX_COLUMNS, MAX_NAME, Column, Statistics
 from fluffle.worker.aliases import Nested
-from fluffle.worker.site.one_hot import Category, revealing
-from fluffle.worker.site.policy import SharedStatistics
-from fluffle.worker.tasks.declared import columns_of, names_of
-from fluffle.worker.tasks.origins import origin_of
-from fluffle.worker.tasks.structure import (
+from fluffle.worker.data.declared import columns_of, names_of
+from fluffle.worker.data.origins import origin_of
+from fluffle.worker.data.structure import (
     are_measured,
     count_of,
     is_structured,
@@ -40,8 +38,10 @@ from fluffle.worker.tasks.structure import (
     leaves,
     named_leaves,
 )
+from fluffle.worker.site.one_hot import Category, revealing
+from fluffle.worker.site.policy import SharedStatistics
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
-from fluffle.worker.tasks.torch_task import TorchTask, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, part_read
 
 #: The name under which a policy allows the counts of classes.
 CLASSES = "classes"

@@ -7,10 +7,10 @@ import time
 
 from fluffle.base.errors import contained, describe
 from fluffle.schemas.statistics import Statistics, StatisticsRequest
+from fluffle.worker.data.declared import among_sites
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.statistics import Withheld, statistics_of
 from fluffle.worker.site.task_choice import TaskChoice
-from fluffle.worker.tasks.declared import among_sites
 from fluffle.worker.tasks.registry import open_data, trying
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.tasks.task import examples_of

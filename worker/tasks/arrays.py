@@ -26,9 +26,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.tasks.first_order import InFirstOrder
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.training_keys import OF_TURN
 
 if TYPE_CHECKING:

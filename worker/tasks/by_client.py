@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.spread import CLIENT, MEASURES, PERSONAL, spread
-from fluffle.worker.tasks.declared import renumbered_owners
-from fluffle.worker.tasks.structure import are_measured, labels_of
+from fluffle.worker.data.declared import renumbered_owners
+from fluffle.worker.data.structure import are_measured, labels_of
 from fluffle.worker.tasks.task import Task, examples_of
 
 #: The largest number of clients to measure. If a run has more clients, a random sample of this size

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from fluffle.schemas import UserError
 from fluffle.schemas.provenance import FIRST_RELEASE, DataDescription, ExampleFacts
-from fluffle.worker.tasks.declared import names_of
-from fluffle.worker.tasks.facts import facts_of
-from fluffle.worker.tasks.origins import origin_of
-from fluffle.worker.tasks.readings import Reading, readings_of_run
-from fluffle.worker.tasks.structure import is_structured, leaves
-from fluffle.worker.tasks.task import Examples, StreamedTask, Task
+from fluffle.worker.data.declared import names_of
+from fluffle.worker.data.facts import facts_of
+from fluffle.worker.data.origins import origin_of
+from fluffle.worker.data.readings import Reading, readings_of_run
+from fluffle.worker.data.structure import Examples, is_structured, leaves
+from fluffle.worker.tasks.task import StreamedTask, Task
 
 
 def describe(task: Task, earlier: DataDescription) -> DataDescription:

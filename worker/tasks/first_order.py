@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.tasks.structure import leaves
+from fluffle.worker.data.structure import leaves
 from fluffle.worker.tasks.warn_once import WarnOnce
 
 

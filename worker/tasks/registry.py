@@ -28,33 +28,34 @@ from fluffle.plugins import user_code
 from fluffle.plugins.registry import FOLDER, TASK, guarded, restored, source_of
 from fluffle.plugins.task_code import is_in_file, task_files
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.schemas.run_task import RunTask
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.worker.data.declared import among_sites, names_of
+from fluffle.worker.data.origins import tell_of
+from fluffle.worker.data.readings import release_in_use, rules_in_use
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.datasets import Progress
-from fluffle.worker.tasks import builtin
 from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.builtin_torch import TORCH_TASKS
-from fluffle.worker.tasks.declared import among_sites, names_of
-from fluffle.worker.tasks.origins import tell_of
-from fluffle.worker.tasks.readings import release_in_use, rules_in_use
+from fluffle.worker.tasks.built_in import keras_tasks
+from fluffle.worker.tasks.built_in.synthetic import SyntheticLr
+from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
 from fluffle.worker.tasks.same_task import check_same_task, warn_if_named_otherwise
-from fluffle.worker.tasks.synthetic import SyntheticLr
-from fluffle.worker.tasks.task import Examples, StreamedTask, Task, examples_of
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 
 #: Fluffle's own tasks, by name.
 TASKS: Mapping[str, type[Task]] = MappingProxyType(
     {
-        "mnist-mlp": builtin.MnistMlp,
-        "mnist-cnn": builtin.MnistCnn,
-        "mnist-lr": builtin.MnistLr,
-        "fashion-mlp": builtin.FashionMlp,
-        "fashion-cnn": builtin.FashionCnn,
-        "digits-lr": builtin.DigitsLr,
-        "cifar-cnn": builtin.CifarCnn,
+        "mnist-mlp": keras_tasks.MnistMlp,
+        "mnist-cnn": keras_tasks.MnistCnn,
+        "mnist-lr": keras_tasks.MnistLr,
+        "fashion-mlp": keras_tasks.FashionMlp,
+        "fashion-cnn": keras_tasks.FashionCnn,
+        "digits-lr": keras_tasks.DigitsLr,
+        "cifar-cnn": keras_tasks.CifarCnn,
         "synthetic-lr": SyntheticLr,
-        "shakespeare-gru": builtin.ShakespeareGru,
-        "wearables-cnn": builtin.WearablesCnn,
-        "heart-lr": builtin.HeartLr,
+        "shakespeare-gru": keras_tasks.ShakespeareGru,
+        "wearables-cnn": keras_tasks.WearablesCnn,
+        "heart-lr": keras_tasks.HeartLr,
         **TORCH_TASKS,
     }
 )

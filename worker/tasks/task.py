@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import cache, cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,11 +16,10 @@ from numpy.typing import NDArray
 from fluffle.base.errors import printable
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
-from fluffle.schemas.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import LossOrMetric, Nested
-from fluffle.worker.datasets import Progress
-from fluffle.worker.tasks.batches import are_batches, batched, out_of_batches
-from fluffle.worker.tasks.declared import (
+from fluffle.worker.data.batches import are_batches, batched, out_of_batches
+from fluffle.worker.data.declared import (
     check_same_kind,
     in_classes,
     in_columns,
@@ -28,10 +27,18 @@ from fluffle.worker.tasks.declared import (
     renumbered,
     reordered,
 )
-from fluffle.worker.tasks.frames import as_float32, column_names, numeric
-from fluffle.worker.tasks.origins import origin_of, tell_of
-from fluffle.worker.tasks.partitions import held_out, noisy, partition, tell_of_others
-from fluffle.worker.tasks.structure import count_of, is_structured, leaves, mapped, named_leaves
+from fluffle.worker.data.frames import as_float32, column_names, numeric
+from fluffle.worker.data.origins import origin_of, tell_of
+from fluffle.worker.data.partitions import held_out, noisy, partition, tell_of_others
+from fluffle.worker.data.structure import (
+    Examples,
+    count_of,
+    is_structured,
+    leaves,
+    mapped,
+    named_leaves,
+)
+from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.usable import first_usable_client
 
 if TYPE_CHECKING:
@@ -40,16 +47,6 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
-
-
-class Examples(NamedTuple):
-    """Inputs and targets. The first axis of ``x`` and of ``y`` counts the examples.
-
-    If a model has several inputs or outputs, ``x`` or ``y`` is a dict, list or tuple of arrays.
-    """
-
-    x: Nested
-    y: Nested
 
 
 class Task(ABC):

@@ -9,9 +9,9 @@ from typing import Any
 
 from pydantic import PrivateAttr
 
-from fluffle.schemas.schedules import Constant
 from fluffle.schemas.table import idle_keys
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.schedules import Constant
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.tasks.warn_once import WarnOnce
 
 #: The table of the training that runs in this thread.

@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import Plan
 from fluffle.worker.aliases import Nested
-from fluffle.worker.tasks.clone import batch_of
+from fluffle.worker.data.structure import labels_of, mapped
+from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.structure import labels_of, mapped
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH, test_indices
 

@@ -16,16 +16,16 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.algorithms import ALGORITHMS
 from fluffle.schemas.extras import checked_extras, extras_in
 from fluffle.schemas.fields import MAX_METRICS
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import MEASURES
+from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.worker.aliases import Variable
 from fluffle.worker.checks.missing_values import check_finite
+from fluffle.worker.data.structure import count_of
 from fluffle.worker.tasks.by_client import ByClient, Indices, of_own_model
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.structure import count_of
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.algorithms import registry as algorithms
 from fluffle.worker.training.algorithms.base import Turn, TurnOf, check_names

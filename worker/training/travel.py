@@ -21,8 +21,8 @@ from typing import Literal, TypeVar, get_args
 import numpy as np
 
 from fluffle.schemas import Tensors, UserError
+from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import FROZEN
-from fluffle.schemas.training import WeightsTable
 
 Key = TypeVar("Key")
 

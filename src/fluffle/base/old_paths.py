@@ -1,4 +1,4 @@
-"""Lets programs and pickles import modules by the paths of release 0.2.0, with a warning.
+"""Lets programs and pickles import modules by the paths of earlier releases, with a warning.
 
 The old path gives the same module object as the new one, so no class exists twice.
 """
@@ -12,9 +12,19 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-#: Old and new paths below ``fluffle``. Of the rooms' modules, only those that define a public name
-#: are listed.
+#: Old and new paths below ``fluffle``.
 MOVED = {
+    "aggregator.ledger.absent_clients": "aggregator.ledger.facts.absent_clients",
+    "aggregator.ledger.client_rows": "aggregator.ledger.facts.client_rows",
+    "aggregator.ledger.decline": "aggregator.ledger.facts.decline",
+    "aggregator.ledger.distributed": "aggregator.ledger.facts.distributed",
+    "aggregator.ledger.failed_clients": "aggregator.ledger.facts.failed_clients",
+    "aggregator.ledger.far_sites": "aggregator.ledger.facts.far_sites",
+    "aggregator.ledger.history": "aggregator.ledger.facts.history",
+    "aggregator.ledger.personal": "aggregator.ledger.facts.personal",
+    "aggregator.ledger.privacy": "aggregator.ledger.facts.privacy",
+    "aggregator.ledger.sites": "aggregator.ledger.facts.sites",
+    "aggregator.ledger.sums": "aggregator.ledger.facts.sums",
     "apart": "runner.child_process",
     "api.halving": "sweeps.halving",
     "api.pictures": "results.pictures",
@@ -54,6 +64,17 @@ MOVED = {
     "report": "results.report",
     "run_folders": "results.run_folders",
     "running": "runner.services",
+    "schemas.aggregation": "schemas.tables.aggregation",
+    "schemas.algorithms": "schemas.tables.algorithms",
+    "schemas.data": "schemas.tables.data",
+    "schemas.device_tables": "schemas.tables.device_tables",
+    "schemas.devices": "schemas.tables.devices",
+    "schemas.participation": "schemas.tables.participation",
+    "schemas.privacy": "schemas.tables.privacy",
+    "schemas.schedules": "schemas.tables.schedules",
+    "schemas.secure": "schemas.tables.secure",
+    "schemas.steps": "schemas.tables.steps",
+    "schemas.training": "schemas.tables.training",
     "settings": "config.differences",
     "shipped": "config.lookup",
     "signals": "base.signals",
@@ -65,7 +86,42 @@ MOVED = {
     "standstill": "monitor.standstill",
     "terminal": "base.terminal",
     "tracking": "monitor.tracking",
-    "worker.tasks.given": "worker.tasks.from_keras",
+    "worker.tasks.accuracy": "worker.tasks.keras.accuracy",
+    "worker.tasks.batches": "worker.data.batches",
+    "worker.tasks.builtin": "worker.tasks.built_in.keras_tasks",
+    "worker.tasks.builtin_torch": "worker.tasks.built_in.torch_tasks",
+    "worker.tasks.client_data": "worker.data.client_data",
+    "worker.tasks.clone": "worker.tasks.keras.clone",
+    "worker.tasks.custom_partition": "worker.data.custom_partition",
+    "worker.tasks.declared": "worker.data.declared",
+    "worker.tasks.facts": "worker.data.facts",
+    "worker.tasks.frames": "worker.data.frames",
+    "worker.tasks.from_keras": "worker.tasks.keras.from_keras",
+    "worker.tasks.generators": "worker.engines.arrays.generators",
+    "worker.tasks.given": "worker.tasks.keras.from_keras",
+    "worker.tasks.losses": "worker.tasks.keras.losses",
+    "worker.tasks.origins": "worker.data.origins",
+    "worker.tasks.partitions": "worker.data.partitions",
+    "worker.tasks.readings": "worker.data.readings",
+    "worker.tasks.structure": "worker.data.structure",
+    "worker.tasks.synthetic": "worker.tasks.built_in.synthetic",
+    "worker.tasks.torch_data": "worker.tasks.torch.data",
+    "worker.tasks.torch_description": "worker.tasks.torch.description",
+    "worker.tasks.torch_mode": "worker.engines.arrays.torch_mode",
+    "worker.tasks.torch_networks": "worker.tasks.built_in.torch_networks",
+    "worker.tasks.torch_settings": "worker.tasks.torch.settings",
+    "worker.tasks.torch_task": "worker.tasks.torch.task",
+    "worker.tasks.torch_watch": "worker.engines.arrays.torch_watch",
+    "worker.tasks.weighting": "worker.tasks.keras.weighting",
+    "worker.training.architecture": "worker.training.keras.architecture",
+    "worker.training.building": "worker.training.keras.building",
+    "worker.training.keras_optimizers": "worker.training.keras.optimizers",
+    "worker.training.keras_trainer": "worker.training.keras.trainer",
+    "worker.training.local_state": "worker.training.keras.local_state",
+    "worker.training.saving": "worker.training.keras.saving",
+    "worker.training.transfer": "worker.training.keras.transfer",
+    "worker.training.variables": "worker.training.keras.variables",
+    "worker.training.weight_groups": "worker.training.keras.weight_groups",
     "worker_group": "runner.workers",
 }
 

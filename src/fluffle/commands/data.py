@@ -93,7 +93,7 @@ def _shares(
 ) -> Shares:
     from fluffle.config.experiment_file import load_experiment
     from fluffle.results.heatmap import Shares, describe
-    from fluffle.worker.tasks.partitions import partition
+    from fluffle.worker.data.partitions import partition
 
     chosen = [f"partition.kind='{kind}'"] if kind else []
     chosen += [f"task.clients={clients}"] if clients else []
@@ -117,7 +117,7 @@ def _data(
     name: str, experiment: Experiment, progress: datasets.Progress
 ) -> tuple[datasets.Dataset, tuple[str, ...]]:
     if name == _SYNTHETIC:
-        from fluffle.worker.tasks.synthetic import SyntheticLr
+        from fluffle.worker.tasks.built_in.synthetic import SyntheticLr
 
         task = SyntheticLr.of(experiment.task, experiment.partition, experiment.experiment.seed)
         return task.arrays, tuple(map(str, range(datasets.synthetic.CLASSES)))

@@ -27,7 +27,7 @@ from fluffle.worker.site.studies import Studies
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import class_in_file
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.tasks.torch_task import TorchTask, check_torch
+from fluffle.worker.tasks.torch.task import TorchTask, check_torch
 
 
 @dataclass(frozen=True, kw_only=True)

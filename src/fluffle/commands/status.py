@@ -63,8 +63,8 @@ def status(
 
 def of_folder(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger. Raises: UserError."""
-    from fluffle.aggregator.ledger.decline import decline_of
-    from fluffle.aggregator.ledger.failed_clients import failed_clients
+    from fluffle.aggregator.ledger.facts.decline import decline_of
+    from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
     from fluffle.aggregator.ledger.record import trained_on
     from fluffle.aggregator.ledger.view import facts, opened
     from fluffle.monitor.decline import decline_warning
@@ -190,7 +190,7 @@ def _print_site_metrics(console: Console, sites: list[dict[str, Any]]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fluffle.aggregator.ledger.sites import Site
+    from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.site_table import site_table
 
     if rows := site_table([Site(**site) for site in sites]):

@@ -117,7 +117,7 @@ def worker(
     from fluffle.commands.reside import import_keras_ahead
     from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
     from fluffle.monitor.metrics import WorkerMetrics
-    from fluffle.schemas.training import ENGINES_WITH_LANES
+    from fluffle.schemas.tables.training import ENGINES_WITH_LANES
     from fluffle.worker.engines.runtime import configure
     from fluffle.worker.services.journal import Journal
     from fluffle.worker.services.shutdown import Shutdown

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from fluffle.base.errors import nearest
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.device_tables import (
+from fluffle.schemas.tables.device_tables import (
     HARDWARE_COLUMNS,
     MAX_NUMBERS,
     TRACE_COLUMNS,

@@ -25,7 +25,7 @@ from fluffle.base.toml_text import from_toml
 from fluffle.config.device_files import read_device_files
 from fluffle.config.spelling import same_name, spell_names
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.aggregation import keys_of, strategies
+from fluffle.schemas.tables.aggregation import keys_of, strategies
 
 _PREFIX = "FLUFFLE_"
 #: If the value of a key is a name, the key's pattern begins with this text.

@@ -19,16 +19,21 @@ import annotated_types
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-import fluffle.schemas.steps
+import fluffle.schemas.tables.steps
 from fluffle.base.errors import UserError, nearest, printable
 from fluffle.base.toml_text import value_text
-from fluffle.schemas.aggregation import AggregationTable, CustomParameters, own_keys, strategies
-from fluffle.schemas.data import PARTITIONS
 from fluffle.schemas.experiment import Experiment
-from fluffle.schemas.schedules import Schedule
+from fluffle.schemas.tables.aggregation import (
+    AggregationTable,
+    CustomParameters,
+    own_keys,
+    strategies,
+)
+from fluffle.schemas.tables.data import PARTITIONS
+from fluffle.schemas.tables.schedules import Schedule
 
 _NAMES = {str: "text", int: "integer", float: "number", bool: "true or false", dict: "table"}
-_TAGGED = get_args(get_args(fluffle.schemas.steps.UpdateStep)[0])
+_TAGGED = get_args(get_args(fluffle.schemas.tables.steps.UpdateStep)[0])
 _SCHEDULED = ("local_schedule", "version_schedule")
 _SCHEDULES = get_args(get_args(Schedule)[0])
 #: The classes of the ``[[update]]`` steps.

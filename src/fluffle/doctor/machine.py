@@ -18,7 +18,7 @@ from fluffle.base.durable import sync
 from fluffle.base.memory import memory
 from fluffle.base.sizes import GB, human_bytes
 from fluffle.doctor.finding import Finding
-from fluffle.schemas.training import DEFAULT_ENGINE
+from fluffle.schemas.tables.training import DEFAULT_ENGINE
 
 #: The resident memory in GB of an evaluator, or of a worker process with any number of clients. The
 #: memory was measured on 2 cores with the default experiment.

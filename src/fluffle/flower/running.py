@@ -13,7 +13,7 @@ from fluffle.flower.replaced.strategies import NAMED
 from fluffle.flower.request import Request
 from fluffle.results.run import Run
 from fluffle.schemas import Experiment
-from fluffle.schemas.training import ENGINE_NAMES
+from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.worker.engines.runtime import configure
 
 _log = logging.getLogger(__name__)

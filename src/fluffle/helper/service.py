@@ -33,7 +33,7 @@ from fluffle.helper.ledger import HelperLedger
 from fluffle.schemas import DecodeError, Experiment, Masks, UnmaskRequest, UserError
 from fluffle.schemas.codec import one_line
 from fluffle.schemas.masking import Member, Sealed, blur, mask_sum, require_cryptography, set_digest
-from fluffle.schemas.secure import SecureTable
+from fluffle.schemas.tables.secure import SecureTable
 from fluffle.schemas.tensors import Array, Tensors
 
 _log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.decline import Decline
+from fluffle.aggregator.ledger.facts.decline import Decline
 from fluffle.base.invocation import to_paste
 
 

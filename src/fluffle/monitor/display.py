@@ -19,7 +19,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from fluffle.aggregator.ledger.absent_clients import FAILED
+from fluffle.aggregator.ledger.facts.absent_clients import FAILED
 from fluffle.aggregator.observers import progress
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base import logs

@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry, core
 from prometheus_client.registry import Collector
 
 from fluffle.aggregator.coordinator.reasons import REASONS
-from fluffle.aggregator.ledger.sites import Site
+from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.aggregator.observers.base import Observer
 from fluffle.schemas import ClientFailed, ClientUpdate, Evaluation, GlobalModel, Message, UserError

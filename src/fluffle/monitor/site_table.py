@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from fluffle.aggregator.coordinator.site_means import mean
-from fluffle.aggregator.ledger.sites import Site
+from fluffle.aggregator.ledger.facts.sites import Site
 
 #: The largest number of metrics that get a column.
 _COLUMNS = 4

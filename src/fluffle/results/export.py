@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.base import model_of
@@ -161,7 +161,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
     """
     from fluffle.worker.tasks.arrays import ArrayTask
     from fluffle.worker.tasks.registry import load_task, trying
-    from fluffle.worker.tasks.torch_task import TorchTask
+    from fluffle.worker.tasks.torch.task import TorchTask
 
     try:
         with opened(folder) as ledger:
@@ -247,7 +247,7 @@ def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = No
 
     task: its own names are used if there are no facts.
     """
-    from fluffle.worker.tasks.declared import names_of
+    from fluffle.worker.data.declared import names_of
 
     if facts is not None:
         names = facts.model_dump(include={"columns", "classes", "units"})
@@ -261,7 +261,7 @@ def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = No
 
 def _write_keras(path: Path, weights: Weights, plan: Plan) -> None:
     """Write a Keras file with the task that this process has trained."""
-    from fluffle.worker.training.saving import keras_model, save
+    from fluffle.worker.training.keras.saving import keras_model, save
 
     model = keras_model(plan, weights.tensors)
     save(model, plan, path)
@@ -302,7 +302,7 @@ def _write_model(
             return
         if isinstance(task, ArrayTask):
             task.model()  # raises the error that there is no Keras model
-        from fluffle.worker.training.saving import save
+        from fluffle.worker.training.keras.saving import save
 
         model = run_model(weights.folder, plan, places, weights.tensors, state)
         description = last_stage(weights.folder).data
@@ -321,7 +321,7 @@ def _write_model(
 
 def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
     """Returns whether the task can read test examples, and whether they are those of the run."""
-    from fluffle.worker.tasks.facts import facts_of
+    from fluffle.worker.data.facts import facts_of
     from fluffle.worker.tasks.task import examples_of
 
     with suppress(Exception):  # a model is exported without its data, too

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fluffle.aggregator.ledger.history import TRAIN
+from fluffle.aggregator.ledger.facts.history import TRAIN
 from fluffle.aggregator.ledger.view import opened, updates
 from fluffle.base.errors import needs
 from fluffle.base.logs import are_installed

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.data import PartitionTable
+from fluffle.schemas.tables.data import PartitionTable
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -58,7 +58,7 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
     """Inside this context, the task of the yielded plan has the run's code, and reads files as the
     run did. Raises: UserError.
     """
-    from fluffle.worker.tasks.readings import reading_as
+    from fluffle.worker.data.readings import reading_as
     from fluffle.worker.tasks.registry import given_data
 
     with opened(folder) as ledger:
@@ -145,7 +145,7 @@ def is_of_torch(folder: Path, plan: Plan) -> bool:
     Raises: UserError if the run has saved a PyTorch model, but its task cannot be loaded.
     """
     from fluffle.worker.tasks.registry import task_class
-    from fluffle.worker.tasks.torch_task import TorchTask
+    from fluffle.worker.tasks.torch.task import TorchTask
 
     try:
         return issubclass(task_class(plan.task.name, plan.code), TorchTask)
@@ -189,7 +189,7 @@ def _keras_model(
     folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None
 ) -> keras.Model:
     from fluffle.worker.tasks.registry import load_task, trying
-    from fluffle.worker.training import architecture, saving
+    from fluffle.worker.training.keras import architecture, saving
 
     task = task_of(plan)
 

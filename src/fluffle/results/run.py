@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from fluffle.aggregator import verify as checks
-from fluffle.aggregator.ledger.client_rows import client_rows
 from fluffle.aggregator.ledger.damage import blamed
-from fluffle.aggregator.ledger.failed_clients import failed_clients
-from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.facts.client_rows import client_rows
+from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
+from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE
 from fluffle.aggregator.ledger.summary import kept_summary, summarise
 from fluffle.aggregator.ledger.view import Facts, facts, opened

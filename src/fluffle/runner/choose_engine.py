@@ -33,7 +33,7 @@ from fluffle.worker.engines.interface import Engine
 from fluffle.worker.engines.registry import DEFAULT, ENGINES, TORCH, engine_of
 from fluffle.worker.engines.runtime import engine_in_use
 from fluffle.worker.tasks.registry import TASKS, task_class
-from fluffle.worker.tasks.torch_task import TorchTask
+from fluffle.worker.tasks.torch.task import TorchTask
 
 _log = logging.getLogger(__name__)
 _FOR_TORCH = "the task is a TorchTask"

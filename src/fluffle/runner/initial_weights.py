@@ -169,7 +169,7 @@ def _transferred(experiment: Experiment, path: str, code: Path | None = None) ->
     if is_torch:
         found = TORCH.initial(plan, Path(path))
     else:
-        from fluffle.worker.training.transfer import transfer
+        from fluffle.worker.training.keras.transfer import transfer
 
         found = transfer(plan, Path(path))
     return {"said": found.said}, found.tensors

@@ -44,7 +44,7 @@ def launch(
     """
     from fluffle.results.model import last_stage
     from fluffle.runner.services import run_here
-    from fluffle.worker.tasks.readings import reading_as
+    from fluffle.worker.data.readings import reading_as
     from fluffle.worker.tasks.registry import given_data, use
 
     use()
@@ -124,7 +124,7 @@ def _described(run: RunContext) -> RunContext:
     from fluffle.worker.tasks.arrays import ArrayTask
     from fluffle.worker.tasks.description import describe as describe_data
     from fluffle.worker.tasks.registry import TASKS, load_task, trying
-    from fluffle.worker.tasks.torch_task import TorchTask
+    from fluffle.worker.tasks.torch.task import TorchTask
 
     plan = Plan.of(run.experiment, "delta", code=run.code)
     task = load_task(plan)
@@ -133,6 +133,6 @@ def _described(run: RunContext) -> RunContext:
     run = replace(run, description=trying(task, lambda: describe_data(task, run.description)))
     if isinstance(task, ArrayTask | TorchTask):
         return run
-    from fluffle.worker.training.architecture import architecture_of
+    from fluffle.worker.training.keras.architecture import architecture_of
 
     return replace(run, architecture=trying(task, lambda: architecture_of(plan)))

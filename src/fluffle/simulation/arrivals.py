@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fluffle.schemas import Experiment
-from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices.availability import next_start
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from typing import Any
 
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.disk import writing
-from fluffle.aggregator.ledger.privacy import noise_of
+from fluffle.aggregator.ledger.facts.privacy import noise_of
+from fluffle.aggregator.ledger.facts.sums import newest_version_s
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger
 from fluffle.aggregator.ledger.seal import SEAL
-from fluffle.aggregator.ledger.sums import newest_version_s
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.run_context import RunContext

@@ -29,7 +29,7 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.executors.interface import Elsewhere
 from fluffle.helper.service import own_helper
 from fluffle.schemas import Experiment, GlobalModel, Plan, UserError
-from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.simulation.arrivals import Arrivals
 from fluffle.simulation.checkpoints import About, Checkpoint, save
 from fluffle.simulation.clients import Clients, bundles_of, bytes_in_flight

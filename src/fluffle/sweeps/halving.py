@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from filelock import FileLock
 
-from fluffle.aggregator.ledger.sums import newest_evaluation
+from fluffle.aggregator.ledger.facts.sums import newest_evaluation
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.scores import score_of
 from fluffle.base.durable import replace_file

@@ -25,8 +25,8 @@ from fluffle.config.experiment_file import full_name
 from fluffle.config.sources import ExperimentSource, Source, _plain, document_of, resolve
 from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.data import VALIDATION
 from fluffle.schemas.stored import BEGUN, began_earlier
+from fluffle.schemas.tables.data import VALIDATION
 from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting
 from fluffle.sweeps.standings import has_failed
 

@@ -16,9 +16,9 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluffle.aggregator.ledger import sums
 from fluffle.aggregator.ledger.damage import of_each
-from fluffle.aggregator.ledger.history import TRAIN, history
+from fluffle.aggregator.ledger.facts import sums
+from fluffle.aggregator.ledger.facts.history import TRAIN, history
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import opened
@@ -32,7 +32,7 @@ from fluffle.results.paper_tables import NAME
 from fluffle.results.report.names import check_names, names_of
 from fluffle.results.variants import CODE_HASH, DATA_HASH, variants_of
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.sweeps.plan import is_sweep, label_of, load_plan
 from fluffle.sweeps.standings import DONE
 

@@ -7,8 +7,8 @@ from random import Random
 from typing import Any, Literal
 
 from fluffle.schemas import Experiment
-from fluffle.schemas.privacy import separation_of
-from fluffle.schemas.steps import remembers
+from fluffle.schemas.tables.privacy import separation_of
+from fluffle.schemas.tables.steps import remembers
 
 #: What is done to an update before it leaves; of the first kind clients remember something.
 _WITH_MEMORY = (

@@ -15,11 +15,11 @@ import keras
 from keras import layers
 
 from fluffle import Examples, Task, UserError
-from fluffle.schemas.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.checks.data_warnings import doubt
+from fluffle.worker.data.origins import tell_of
 from fluffle.worker.engines.tensorflow.dry_run import try_out
-from fluffle.worker.tasks.losses import compile_model
-from fluffle.worker.tasks.origins import tell_of
+from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.task import examples_of
 
 pytestmark = pytest.mark.tensorflow

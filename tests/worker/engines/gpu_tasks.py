@@ -9,7 +9,8 @@ import numpy as np
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.tasks.task import Examples, StreamedTask, Task
+from fluffle.worker.data.structure import Examples
+from fluffle.worker.tasks.task import StreamedTask, Task
 
 DTYPES = (
     *("uint8", "int8", "uint16", "int16", "uint32", "int32", "uint64", "int64"),

@@ -12,7 +12,7 @@ import pytest
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.tasks.builtin import DigitsLr
+from fluffle.worker.tasks.built_in.keras_tasks import DigitsLr
 
 pytestmark = pytest.mark.tensorflow
 

@@ -22,9 +22,9 @@ import pytest
 
 from fluffle.schemas import Plan
 from fluffle.schemas.tensors import group, named
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.task import Examples
 from fluffle.worker.training.interface import Job
 from tests.marks import deeper
 from tests.worker.engines.gpu_tasks import DTYPES, Images, Stream, Tokens, plan_of

@@ -15,12 +15,13 @@ import keras
 from fluffle.plugins.registry import FOLDER
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError, tensors_sha256
-from fluffle.schemas.data import PartitionTable
+from fluffle.schemas.tables.data import PartitionTable
 from fluffle.worker.checks.dry_run import check
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.registry import use
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
 from tests.docs import ROOT
 

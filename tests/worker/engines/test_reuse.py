@@ -18,7 +18,7 @@ from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.engines.reuse import Trainers
-from fluffle.worker.tasks.builtin import DigitsLr
+from fluffle.worker.tasks.built_in.keras_tasks import DigitsLr
 
 pytestmark = pytest.mark.tensorflow
 

@@ -9,10 +9,11 @@ import pytest
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.data import PartitionTable
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.tasks.task import Examples, StreamedTask, Task
+from fluffle.worker.tasks.task import StreamedTask, Task
 from tests.marks import deeper
 
 configure(2)

@@ -12,11 +12,12 @@ from numpy.typing import NDArray
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, tensors_sha256
-from fluffle.schemas.data import PartitionTable
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.tasks.builtin import MnistCnn
+from fluffle.worker.tasks.built_in.keras_tasks import MnistCnn
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
 from tests.marks import deeper
 

@@ -17,7 +17,7 @@ from pyarrow import parquet
 
 from fluffle import ClientData, read_csv, read_images, read_npz, read_parquet
 from fluffle.schemas import UserError
-from fluffle.worker.tasks.declared import among_sites
+from fluffle.worker.data.declared import among_sites
 
 VISITS = """age,ward,stay,pain
 61,north,3.5,yes

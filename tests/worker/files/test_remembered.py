@@ -10,10 +10,10 @@ import pytest
 from PIL import Image
 
 import fluffle as fl
-from fluffle.schemas.data import PartitionTable, TaskTable
 from fluffle.schemas.provenance import DataDescription, ExampleFacts
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.worker.data.readings import reading_as
 from fluffle.worker.tasks.description import describe
-from fluffle.worker.tasks.readings import reading_as
 from fluffle.worker.tasks.task import examples_of
 
 

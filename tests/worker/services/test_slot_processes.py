@@ -25,7 +25,7 @@ from fluffle.schemas import Plan
 from fluffle.schemas.tensors import tensors_sha256
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
-from fluffle.worker.tasks.torch_settings import TorchSettings
+from fluffle.worker.tasks.torch.settings import TorchSettings
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.interrupt import TrainingStopped
 from tests.simulation.drift import is_running, pids

@@ -33,7 +33,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.masking import Member, Sealed, mask_sum, public_key, real
 from fluffle.schemas.statistics import Statistics
-from fluffle.schemas.steps import Clip, Custom, Noise
+from fluffle.schemas.tables.steps import Clip, Custom, Noise
 from fluffle.worker.site import audit
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import DAY_S, HOUR_S, Gate

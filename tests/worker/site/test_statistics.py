@@ -8,14 +8,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.schemas.data import PartitionTable
 from fluffle.schemas.letters import MAX_LETTER_BYTES
 from fluffle.schemas.statistics import MAX_CLASSES, MAX_COLUMNS, MAX_NAME, Column, Statistics
+from fluffle.schemas.tables.data import PartitionTable
 from fluffle.sites.pooled import Pooled, Total
+from fluffle.worker.data.origins import Origin, note
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.site.policy import SharedStatistics
 from fluffle.worker.site.statistics import Withheld, shown_counts, statistics_of
-from fluffle.worker.tasks.origins import Origin, note
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 
 
 def told(

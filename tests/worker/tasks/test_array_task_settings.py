@@ -13,7 +13,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.schemas import Plan
-from fluffle.worker.engines.arrays import ArrayTrainer
+from fluffle.worker.engines.arrays.trainer import ArrayTrainer
 from fluffle.worker.training.interface import Job
 
 HALVING = {"training.version_schedule": {"kind": "step", "every": 1, "factor": 0.5}}

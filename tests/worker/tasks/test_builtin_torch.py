@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import fluffle as fl
-from fluffle.schemas.data import PartitionTable
-from fluffle.worker.tasks.builtin_torch import TORCH_TASKS
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
 
 torch = pytest.importorskip("torch")
 

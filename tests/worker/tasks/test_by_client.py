@@ -9,11 +9,12 @@ import numpy as np
 import pytest
 
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.data import PartitionTable
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.by_client import MAX_CLIENTS, ByClient
 from fluffle.worker.tasks.registry import TASKS
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
 
 LABELS = np.array([0] * 6 + [1] * 3 + [2])

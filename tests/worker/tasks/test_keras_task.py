@@ -17,12 +17,12 @@ from scipy.sparse import csr_matrix
 import fluffle as fl
 from fluffle.plugins.user_code import file_of, give
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.engines.tensorflow.trainer import Trainer
-from fluffle.worker.tasks.clone import batch_of, twin_of
+from fluffle.worker.tasks.keras.clone import batch_of, twin_of
 from fluffle.worker.training.interface import Job
-from fluffle.worker.training.variables import tables_of
+from fluffle.worker.training.keras.variables import tables_of
 from tests.docs import example
 from tests.marks import deeper
 from tests.worker.models import X, Y

@@ -11,10 +11,11 @@ import pytest
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.data import PartitionTable
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.tasks.losses import compile_model
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.keras.losses import compile_model
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
 
 configure(2)

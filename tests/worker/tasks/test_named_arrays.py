@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 import fluffle as fl
 from fluffle.aggregator.coordinator.admission import is_model
 from fluffle.schemas import Plan
-from fluffle.worker.engines.arrays import ArrayTrainer
+from fluffle.worker.engines.arrays.trainer import ArrayTrainer
 from fluffle.worker.tasks.named_arrays import own_name, tensor_name
 from fluffle.worker.tasks.running_statistics import statistics_in
 from fluffle.worker.training.interface import Job

@@ -7,10 +7,10 @@ import pytest
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.datasets.recipe import Dataset
 from fluffle.worker.datasets.synthetic import generate
-from fluffle.worker.tasks.synthetic import SyntheticLr
+from fluffle.worker.tasks.built_in.synthetic import SyntheticLr
 
 
 def devices_of(data: Dataset) -> list[NDArray[np.float32]]:

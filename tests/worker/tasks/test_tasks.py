@@ -12,12 +12,12 @@ import pytest
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, tensors_sha256
 from fluffle.worker import datasets
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.datasets import shakespeare
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.tasks import builtin
-from fluffle.worker.tasks.builtin import CifarCnn
+from fluffle.worker.tasks.built_in import keras_tasks
+from fluffle.worker.tasks.built_in.keras_tasks import CifarCnn
 from fluffle.worker.tasks.registry import TASKS, load_task, prepare
-from fluffle.worker.tasks.task import Examples
 from fluffle.worker.training.interface import Job
 from tests.marks import deeper
 
@@ -173,7 +173,7 @@ def test_cifar_cnn_learns_colours() -> None:
 def test_every_task_says_what_it_fetches(monkeypatch: pytest.MonkeyPatch) -> None:
     # Given a stored data set for each task but the one that generates its own
     fetched: list[str] = []
-    monkeypatch.setattr(builtin, "fetch", lambda name, progress: fetched.append(name))
+    monkeypatch.setattr(keras_tasks, "fetch", lambda name, progress: fetched.append(name))
     for name in TASKS:
         prepare(name, silent)
     assert sorted(set(fetched)) == sorted(datasets.RECIPES)

@@ -18,7 +18,7 @@ import fluffle as fl  # noqa: E402
 from fluffle.results.export import export  # noqa: E402
 from fluffle.schemas.tensors import tensors_sha256  # noqa: E402
 from fluffle.worker.tasks.task import examples_of  # noqa: E402
-from fluffle.worker.tasks.torch_task import part_read  # noqa: E402
+from fluffle.worker.tasks.torch.task import part_read  # noqa: E402
 from fluffle.worker.training.interface import Job  # noqa: E402
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402
 

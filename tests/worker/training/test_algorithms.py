@@ -158,7 +158,7 @@ def moons_gradient(
 def test_moons_turns_are_those_of_equations_3_and_4() -> None:
     # Given a network with one hidden layer
     from fluffle.worker.engines.registry import make_trainer
-    from fluffle.worker.tasks.builtin import DigitsLr
+    from fluffle.worker.tasks.built_in.keras_tasks import DigitsLr
     from fluffle.worker.tasks.registry import load_task
 
     class Small(DigitsLr):

@@ -11,7 +11,7 @@ import pytest
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan, Tensors
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.devices import Devices
 from tests.marks import deeper

@@ -16,9 +16,10 @@ from keras import layers
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.dry_run import check
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
 from tests.worker.softmax import Point, steps_of
 

@@ -27,12 +27,13 @@ from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.tensors import FROZEN, model_groups
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.checks.dry_run import check
+from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.task import Examples, Task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job
-from fluffle.worker.training.saving import keras_model
+from fluffle.worker.training.keras.saving import keras_model
 from tests.marks import deeper
 
 pytestmark = pytest.mark.tensorflow

@@ -11,12 +11,12 @@ from typing import Any
 import jax.numpy as jnp
 
 from fluffle.schemas import UserError
+from fluffle.worker.data.structure import mapped
 from fluffle.worker.engines.jax.layout import Shape
 from fluffle.worker.engines.jax.program import Program
-from fluffle.worker.tasks.structure import mapped
+from fluffle.worker.tasks.keras.weighting import weights_of
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.weighting import weights_of
-from fluffle.worker.training.building import BUILDING
+from fluffle.worker.training.keras.building import BUILDING
 
 
 class Programs:

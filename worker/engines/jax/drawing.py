@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.engines.jax.layout import Indices, Layout, Shape, layout, orders, shape_of
 from fluffle.worker.training.seeds import Purpose, Streams
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import jax
 
 from fluffle.schemas import Experiment
-from fluffle.schemas.algorithms import may_read_extras
+from fluffle.schemas.tables.algorithms import may_read_extras
 from fluffle.worker.aliases import Tensor
 from fluffle.worker.checks.data_warnings import doubt
 from fluffle.worker.checks.labels import (
@@ -24,11 +24,11 @@ from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
 from fluffle.worker.checks.model_warnings import advise, log
 from fluffle.worker.engines.jax.trainer import JaxTrainer
-from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.training.building import new_model
-from fluffle.worker.training.variables import has_own
+from fluffle.worker.training.keras.building import new_model
+from fluffle.worker.training.keras.variables import has_own
 
 if TYPE_CHECKING:
     pass

@@ -62,7 +62,7 @@ class JaxEngine(Engine):
     def check_for_auto(self, plan: Plan) -> None:
         from fluffle.worker.engines.jax.support import check_algorithm, is_slower
         from fluffle.worker.training.algorithms.registry import algorithm_of
-        from fluffle.worker.training.building import new_model
+        from fluffle.worker.training.keras.building import new_model
 
         check_algorithm(plan, algorithm_of(plan))
         if is_slower(new_model(load_task(plan))):

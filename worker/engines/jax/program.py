@@ -19,17 +19,17 @@ import jax.numpy as jnp
 import keras
 import numpy as np
 
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
+from fluffle.worker.data.structure import mapped
 from fluffle.worker.engines.jax.convolutions import rewritten
 from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer, repeated
 from fluffle.worker.engines.jax.layout import Layout, Shape
 from fluffle.worker.engines.jax.support import convolves_on_cpu, steps_plainly
 from fluffle.worker.keras_internals import clear_losses, learning_rate_of
-from fluffle.worker.tasks.structure import mapped
-from fluffle.worker.tasks.weighting import along
+from fluffle.worker.tasks.keras.weighting import along
 from fluffle.worker.training.algorithms import registry as algorithms
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
-from fluffle.worker.training.keras_optimizers import build, of_keras
+from fluffle.worker.training.keras.optimizers import build, of_keras
 from fluffle.worker.training.phases import Stage
 
 C = TypeVar("C")

@@ -11,13 +11,13 @@ from typing import Any
 import keras
 
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.task import StreamedTask, Task
 from fluffle.worker.training.algorithms.base import Algorithm
-from fluffle.worker.training.local_state import recurrent_states
-from fluffle.worker.training.variables import has_own, tables_of
+from fluffle.worker.training.keras.local_state import recurrent_states
+from fluffle.worker.training.keras.variables import has_own, tables_of
 
 _ENGINE = "training.engine = 'jax'"
 _INSTEAD = "remove training.engine to use TensorFlow"

@@ -19,8 +19,9 @@ import jax
 import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.devices import DevicesTable
+from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tensors import group, misfit, model_groups, named, spec
+from fluffle.worker.data.structure import mapped
 from fluffle.worker.engines.jax.asking import Kind, called
 from fluffle.worker.engines.jax.compiled import Programs
 from fluffle.worker.engines.jax.drawing import Drawing
@@ -43,18 +44,17 @@ from fluffle.worker.engines.jax.support import (
     decides_alone,
     default_lanes,
 )
-from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.structure import mapped
 from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.algorithms.base import Algorithm, Given, Turn, TurnOf
-from fluffle.worker.training.building import floats
 from fluffle.worker.training.interface import Job, TrainingResult
-from fluffle.worker.training.keras_trainer import KerasTrainer
-from fluffle.worker.training.local_state import recurrent_states
+from fluffle.worker.training.keras.building import floats
+from fluffle.worker.training.keras.local_state import recurrent_states
+from fluffle.worker.training.keras.trainer import KerasTrainer
+from fluffle.worker.training.keras.variables import values_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose, Streams, optimizer_group
-from fluffle.worker.training.variables import values_of
 
 T = TypeVar("T")
 

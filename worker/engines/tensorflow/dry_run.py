@@ -25,14 +25,14 @@ from fluffle.worker.checks.labels import (
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
 from fluffle.worker.checks.model_warnings import advise, log
+from fluffle.worker.data.structure import Examples, count_of, mapped, named_leaves
 from fluffle.worker.engines.installed import check_installed
 from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.clone import batch_of
-from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.tasks.keras.losses import compile_model
+from fluffle.worker.tasks.keras.weighting import along, weights_of
 from fluffle.worker.tasks.registry import TASKS, trying
-from fluffle.worker.tasks.structure import count_of, mapped, named_leaves
-from fluffle.worker.tasks.task import Examples, StreamedTask, Task, examples_of
-from fluffle.worker.tasks.weighting import along, weights_of
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 
 if TYPE_CHECKING:
     import keras
@@ -52,7 +52,7 @@ def check(task: Task, experiment: Experiment) -> None:
     if experiment.task.clients:
         check_installed()
     if training.optimizer_parameters is not None or training.optimizer.lower() not in _FUSED:
-        from fluffle.worker.training.keras_optimizers import of_keras
+        from fluffle.worker.training.keras.optimizers import of_keras
 
         of_keras(training)
     if experiment.weights is not None or training.algorithm is not None:
@@ -70,7 +70,7 @@ def try_once(task: Task) -> None:
     """
     if type(task) in TASKS.values() or isinstance(task, ArrayTask | StreamedTask) or task in _tried:
         return
-    from fluffle.worker.training.building import seeded
+    from fluffle.worker.training.keras.building import seeded
 
     with seeded(task.seed):  # only one thread at a time may build a model
         if task not in _tried:
@@ -91,9 +91,14 @@ def try_out(
     from fluffle.worker.engines.tensorflow.batches import tensor
     from fluffle.worker.engines.tensorflow.gradients import gradients_of
     from fluffle.worker.engines.tensorflow.own_step import NO_STREAM
-    from fluffle.worker.training.building import new_model
-    from fluffle.worker.training.variables import check_model, has_own, parameters_of, values_of
-    from fluffle.worker.training.weight_groups import check_travels, travel_of
+    from fluffle.worker.training.keras.building import new_model
+    from fluffle.worker.training.keras.variables import (
+        check_model,
+        has_own,
+        parameters_of,
+        values_of,
+    )
+    from fluffle.worker.training.keras.weight_groups import check_travels, travel_of
 
     model = new_model(task)
     if experiment is not None:
@@ -171,10 +176,10 @@ def _check_groups(task: Task, experiment: Experiment) -> None:
     for weights that do not exist.
     """
     from fluffle.worker.training.algorithms.registry import algorithm_of
-    from fluffle.worker.training.building import new_model
+    from fluffle.worker.training.keras.building import new_model
+    from fluffle.worker.training.keras.variables import parameters_of
+    from fluffle.worker.training.keras.weight_groups import travel_of
     from fluffle.worker.training.phases import stages_of
-    from fluffle.worker.training.variables import parameters_of
-    from fluffle.worker.training.weight_groups import travel_of
 
     plan = Plan.of(experiment, "delta", code=task.code_dir)
     epochs = plan.training.epochs
@@ -228,7 +233,7 @@ def _check_state(model: keras.Model, x: Any) -> None:
     """Check that clients send the state of every layer. Raises: UserError."""
     import tensorflow as tf
 
-    from fluffle.worker.training.local_state import recurrent_states
+    from fluffle.worker.training.keras.local_state import recurrent_states
 
     known = {id(v.value) for v in (*model.variables, *recurrent_states(model))}
     traced = tf.function(lambda: model(x, training=True), autograph=False)

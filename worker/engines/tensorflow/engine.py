@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.engines.arrays import ArrayTrainer
+from fluffle.worker.engines.arrays.trainer import ArrayTrainer
 from fluffle.worker.engines.interface import IMPORTING, Engine
 from fluffle.worker.engines.start_messages import missing_libraries
 from fluffle.worker.engines.tensorflow import dry_run

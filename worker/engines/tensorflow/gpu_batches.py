@@ -14,9 +14,9 @@ import tensorflow as tf
 
 from fluffle.base.sizes import human_bytes
 from fluffle.worker.aliases import Nested, Tensor
+from fluffle.worker.data.structure import leaves
 from fluffle.worker.engines.tensorflow.batches import Batches
 from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu
-from fluffle.worker.tasks.structure import leaves
 from fluffle.worker.tasks.task import Task
 
 _log = logging.getLogger(__name__)

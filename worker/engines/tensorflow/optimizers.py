@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import tensorflow as tf
 
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow.gpu import counter
-from fluffle.worker.training.keras_optimizers import build, of_keras
+from fluffle.worker.training.keras.optimizers import build, of_keras
 
 if TYPE_CHECKING:
     pass

@@ -25,14 +25,14 @@ from fluffle.worker.engines.tensorflow.gpu import Gpu
 from fluffle.worker.engines.tensorflow.optimizers import OfKeras
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.keras_internals import trainable_when_built
-from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.task import StreamedTask
-from fluffle.worker.training.building import BUILDING, floats
 from fluffle.worker.training.interface import Job, TrainingResult
-from fluffle.worker.training.keras_optimizers import of_keras
+from fluffle.worker.training.keras.building import BUILDING, floats
+from fluffle.worker.training.keras.optimizers import of_keras
+from fluffle.worker.training.keras.variables import has_own
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose
-from fluffle.worker.training.variables import has_own
 
 _log = logging.getLogger(__name__)
 NO_STREAM = "a model with its own train_step() or test_step() cannot train on a StreamedTask"

@@ -12,9 +12,9 @@ import numpy as np
 import tensorflow as tf
 
 from fluffle.schemas import Tensors
-from fluffle.schemas.schedules import Cosine, Schedule, StepDecay
+from fluffle.schemas.tables.schedules import Cosine, Schedule, StepDecay
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.tensors import group, named
-from fluffle.schemas.training import TrainingTable
 from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow import optimizers
 from fluffle.worker.engines.tensorflow.gpu import counter

@@ -15,15 +15,15 @@ import tensorflow as tf
 
 from fluffle.schemas import Tensors
 from fluffle.worker.aliases import Graph, Nested, Tensor
+from fluffle.worker.data.batches import batched
 from fluffle.worker.engines.tensorflow.batches import size_of
 from fluffle.worker.engines.tensorflow.gpu import HOST
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuStep
 from fluffle.worker.engines.tensorflow.trainer import Trainer
-from fluffle.worker.tasks.batches import batched
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.algorithms.base import Batch
-from fluffle.worker.training.building import BUILDING, floats
 from fluffle.worker.training.interface import Job, TrainingResult
+from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.seeds import Purpose, seeds_of
 
 #: Takes a batch, its size and a sum of losses. Trains on the batch, and returns the new sum.

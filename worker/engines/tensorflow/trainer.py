@@ -18,7 +18,7 @@ import tensorflow as tf
 from numpy.typing import NDArray
 
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.algorithms import ALGORITHMS
+from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array, misfit, model_groups, spec
 from fluffle.worker.engines.tensorflow.batches import Batches, size_of
 from fluffle.worker.engines.tensorflow.epochs import AnyExecution, Epochs
@@ -33,20 +33,20 @@ from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
 from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
 from fluffle.worker.engines.tensorflow.turn_values import ValuesOfTurn
-from fluffle.worker.tasks.losses import compile_model
+from fluffle.worker.tasks.keras.losses import compile_model
+from fluffle.worker.tasks.keras.weighting import along
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.tasks.weighting import along
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given, Turn
-from fluffle.worker.training.building import BUILDING, floats
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, watched
-from fluffle.worker.training.keras_trainer import KerasTrainer
-from fluffle.worker.training.local_state import forget
+from fluffle.worker.training.keras.building import BUILDING, floats
+from fluffle.worker.training.keras.local_state import forget
+from fluffle.worker.training.keras.trainer import KerasTrainer
+from fluffle.worker.training.keras.variables import has_own, tables_of, weights_of
+from fluffle.worker.training.keras.weight_groups import named_paths
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.phases import Stage
 from fluffle.worker.training.seeds import Purpose
-from fluffle.worker.training.variables import has_own, tables_of, weights_of
-from fluffle.worker.training.weight_groups import named_paths
 
 T = TypeVar("T")
 

@@ -16,12 +16,12 @@ from torch import nn
 from fluffle.base.sizes import MIB
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
+from fluffle.worker.data.structure import count_of, leaves, mapped
 from fluffle.worker.engines.torch.tensors import tensor_of
 from fluffle.worker.tasks.by_client import Indices
-from fluffle.worker.tasks.structure import count_of, leaves, mapped
 from fluffle.worker.tasks.task import examples_of
-from fluffle.worker.tasks.torch_data import target_key
-from fluffle.worker.tasks.torch_task import TorchTask, has_step, part_read
+from fluffle.worker.tasks.torch.data import target_key
+from fluffle.worker.tasks.torch.task import TorchTask, has_step, part_read
 
 #: Arrays are converted and copied to the device for several batches at once, up to this size.
 _AT_ONCE_BYTES = 4 * MIB

@@ -18,14 +18,14 @@ from fluffle.worker.checks.labels import check_arrays
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.data.structure import is_structured, leaves, named_leaves
 from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.weights import new_model
 from fluffle.worker.tasks.global_generators import seeded
-from fluffle.worker.tasks.structure import is_structured, leaves, named_leaves
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch_task import TorchTask, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, part_read
 
 #: The size of the tried batch. With 2 examples, a wrong axis could pass as 2 classes.
 _BATCH = 3

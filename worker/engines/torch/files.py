@@ -16,7 +16,7 @@ from fluffle.schemas.tensors import Array, dtype_name, is_float, misfit, spec
 from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.named_arrays import as_tensor, copied_arrays, own_array
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.torch_task import TorchTask
+from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.algorithms.registry import own_model
 from fluffle.worker.training.interface import InitialWeights
 

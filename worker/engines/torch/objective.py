@@ -16,7 +16,7 @@ from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.means import Mean
 from fluffle.worker.engines.torch.targets import Targets
-from fluffle.worker.tasks.torch_task import Measure, TorchTask, has_step
+from fluffle.worker.tasks.torch.task import Measure, TorchTask, has_step
 
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 #: For each loss of two classes, the output above which the model predicts class 1.

@@ -15,7 +15,7 @@ from torch import nn
 
 from fluffle.base.errors import nearest, printable
 from fluffle.schemas import Tensors, UserError
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.engines.torch.tensors import array_of, tensor_of
 from fluffle.worker.training.interface import Job

@@ -25,7 +25,7 @@ from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.registry import trying
-from fluffle.worker.tasks.torch_task import TorchTask
+from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given
 from fluffle.worker.training.confusion import counted
 from fluffle.worker.training.interface import Job, TrainingResult

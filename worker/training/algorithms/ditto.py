@@ -15,8 +15,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from fluffle.schemas import Tensors, group
+from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import model_groups
-from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
 from fluffle.worker.training.algorithms.fedprox import pulled

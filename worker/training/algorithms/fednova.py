@@ -19,7 +19,7 @@ from __future__ import annotations
 import numpy as np
 
 from fluffle.schemas import Tensors
-from fluffle.schemas.training import TrainingTable
+from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.training.algorithms.base import After, Turn
 from fluffle.worker.training.algorithms.fedprox import FedProx
 

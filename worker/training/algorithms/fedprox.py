@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fluffle.schemas.training import ENGINE_NAMES
+from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.algorithms.base import Algorithm, Context, dense
 

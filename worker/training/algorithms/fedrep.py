@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fluffle.schemas.training import ENGINE_NAMES
+from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.worker.training.algorithms.base import Algorithm, Phase
 
 

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 from fluffle.plugins.registry import ALGORITHM, blamed, guarded, source_of
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.algorithms import ALGORITHMS, Asks
-from fluffle.schemas.training import ENGINE_NAMES, TrainingTable
+from fluffle.schemas.tables.algorithms import ALGORITHMS, Asks
+from fluffle.schemas.tables.training import ENGINE_NAMES, TrainingTable
 from fluffle.worker.training.algorithms.base import Algorithm
 from fluffle.worker.training.algorithms.ditto import Ditto
 from fluffle.worker.training.algorithms.feddyn import FedDyn

@@ -20,8 +20,8 @@ from typing import Literal
 import numpy as np
 
 from fluffle.schemas import Tensors, group
+from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import Array, named
-from fluffle.schemas.training import ENGINE_NAMES
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn, dense
 

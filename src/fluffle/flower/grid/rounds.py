@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
-from fluffle.aggregator.ledger.sums import Traffic
+from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.base.errors import printable
 from fluffle.flower.grid.post import OBSERVING, Post, Turn
 from fluffle.flower.grid.run_folder import RunFolder

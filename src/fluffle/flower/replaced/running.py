@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.history import history
+from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import opened, updates
 from fluffle.aggregator.run_context import RunContext

@@ -17,10 +17,10 @@ from typing import Any
 
 from fluffle.aggregator.ledger import view
 from fluffle.aggregator.ledger.damage import STUMBLES
+from fluffle.aggregator.ledger.facts.sites import Site, results_since
+from fluffle.aggregator.ledger.facts.sums import UpdateSums
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
 from fluffle.aggregator.ledger.record import trained_on
-from fluffle.aggregator.ledger.sites import Site, results_since
-from fluffle.aggregator.ledger.sums import UpdateSums
 from fluffle.aggregator.observers.status import LIVE
 from fluffle.base.errors import describe
 from fluffle.config.differences import shortened

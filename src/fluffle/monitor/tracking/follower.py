@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from pathlib import Path
 
-from fluffle.aggregator.ledger.history import Row, history
+from fluffle.aggregator.ledger.facts.history import Row, history
 from fluffle.aggregator.ledger.reader import NoRun
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.service import AggregatorService

@@ -14,15 +14,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.ledger import sums
 from fluffle.aggregator.ledger.damage import of_each
-from fluffle.aggregator.ledger.decline import decline_of
-from fluffle.aggregator.ledger.history import training_metrics
-from fluffle.aggregator.ledger.personal import personal, with_own_models
-from fluffle.aggregator.ledger.privacy import epsilons, privacy_of
+from fluffle.aggregator.ledger.facts import sums
+from fluffle.aggregator.ledger.facts.decline import decline_of
+from fluffle.aggregator.ledger.facts.history import training_metrics
+from fluffle.aggregator.ledger.facts.personal import personal, with_own_models
+from fluffle.aggregator.ledger.facts.privacy import epsilons, privacy_of
+from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
-from fluffle.aggregator.ledger.sites import Site
 from fluffle.aggregator.ledger.view import facts, opened, updates
 from fluffle.base.rows import columns
 from fluffle.monitor.decline import decline_warning

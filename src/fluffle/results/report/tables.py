@@ -11,7 +11,7 @@ from functools import partial
 
 import numpy as np
 
-from fluffle.aggregator.ledger.sums import Traffic
+from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
 from fluffle.results.report.comparison import last_measured, main_metric, paired

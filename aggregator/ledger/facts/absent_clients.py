@@ -1,0 +1,75 @@
+"""Reads which clients have no update in any version, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import chain, islice
+
+from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
+from fluffle.aggregator.ledger.facts.failed_clients import FailedClient
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.schemas.messages import client_of
+
+#: The reason of clients that ``failed_clients`` explains. All of them are named.
+FAILED = "failed"
+#: The number of clients that are named for each other reason.
+_NAMED = 10
+
+
+@dataclass
+class AbsentClients:
+    """Clients that have not contributed, all for the same reason."""
+
+    reason: str
+    count: int = 0
+    #: The first of these clients.
+    clients: list[str] = field(default_factory=list)
+
+
+def absent_clients(ledger: LedgerReader, failed: Sequence[FailedClient]) -> list[AbsentClients]:
+    """Returns the clients without a counted update, by reason."""
+    experiment = ledger.experiment
+    if experiment.samples_secretly:
+        return []  # who took part is the secret
+    counted = "SELECT DISTINCT client FROM updates WHERE disposition = 'counted' AND version > 0"
+    present = {client for (client,) in ledger.query(counted)}
+    pooled = experiment.task.clients
+
+    def exists(client: str) -> bool:
+        return int(client) < pooled if client.isdecimal() else client in experiment.residents
+
+    reasons = dict.fromkeys(experiment.residents, "no update arrived") | _reasons(ledger)
+    reasons |= {one.client: FAILED for one in failed}
+    groups: dict[str, AbsentClients] = {}
+    for client in sorted(filter(exists, reasons.keys() - present), key=lambda c: (len(c), c)):
+        group = groups.setdefault(reasons[client], AbsentClients(reasons[client]))
+        group.count += 1
+        if len(group.clients) < _NAMED or group.reason == FAILED:
+            group.clients.append(client)
+    # A run may have millions of clients, so the others are counted and not listed.
+    known = {c for c in chain(present, reasons) if c.isdecimal() and exists(c)}
+    if len(known) < pooled:
+        others = (client for client in map(str, range(pooled)) if client not in known)
+        reason = "not chosen, or not available"
+        if "unfinished" not in ledger.meta:
+            reason = "not chosen, not available, or still training"
+        groups[reason] = AbsentClients(reason, pooled - len(known), [*islice(others, _NAMED)])
+    return [*groups.values()]
+
+
+def _reasons(ledger: LedgerReader) -> dict[str, str]:
+    """Returns what the ledger knows about turns that did not count. A later line says more."""
+    reasons = dict.fromkeys(
+        ledger.meta.get("unfinished", "").split(), "still training when the run ended"
+    )
+    for (client,) in ledger.query("SELECT DISTINCT client FROM dropouts"):
+        reasons[client] = "dropped out: no update arrived in time"
+    unused = "SELECT DISTINCT client FROM updates WHERE disposition != 'counted'"
+    for (client,) in ledger.query(unused):
+        reasons[client] = "the update arrived after the last version"
+    run_id = ledger.meta["run_id"]
+    for update_id, reason in ledger.query("SELECT message_id, reason FROM rejections ORDER BY at"):
+        if reason in OF_THEIR_TIME and (client := client_of(run_id, update_id)):
+            reasons[client] = f"rejected as {reason}: {REASONS[reason]}"
+    return reasons

@@ -1,0 +1,127 @@
+"""Reads the ledger's facts about each site in ``participation.residents``.
+
+Each site has a user on the broker with the site's name. So the ledger can count rejected messages
+by sender.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from functools import cache
+
+from fluffle.aggregator.ledger.facts.far_sites import why_far
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.site_results import SiteResult
+
+
+@dataclass
+class Site:
+    """The ledger's facts about one site."""
+
+    name: str
+    counted: int = 0
+    #: The number of the site's updates that are in the open buffer, or that were not used because
+    #: the run ended.
+    others: int = 0
+    failed: int = 0
+    rejected: int = 0
+    #: The rejected messages by reason.
+    reasons: dict[str, int] = field(default_factory=dict)
+    #: The base version of the site's newest recorded update.
+    version: int | None = None
+    #: When the ledger last recorded a message from the site, in seconds since 1970.
+    seen_at: float | None = None
+    #: The newest version whose metrics the site has shared, and these metrics.
+    evaluated_version: int | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
+    #: The number of the site's held-out examples; 0 if it is not known.
+    held_out: int = 0
+    #: If the model is much worse at this site than at the others: a sentence that says so.
+    far: str = ""
+
+
+def sites(ledger: LedgerReader) -> list[Site]:
+    """Returns all sites, in the order of ``participation.residents``. The result is empty if the
+    run has no sites.
+    """
+    participation = json.loads(ledger.meta["experiment"]).get("participation") or {}
+    found = {name: Site(name) for name in participation.get("residents") or []}
+    if not found:
+        return []
+    for name, counted, others, base, made_at in ledger.query(
+        "SELECT u.client, SUM(u.disposition = 'counted'), SUM(u.disposition != 'counted'),"
+        " MAX(u.base_version), MAX(v.made_at)"
+        " FROM updates u LEFT JOIN versions v ON v.version = u.version"
+        " WHERE u.client GLOB '*[^0-9]*' GROUP BY 1"
+    ):
+        if (site := found.get(name)) is not None:
+            site.counted = counted
+            site.others = others
+            site.version = base
+            _seen(site, made_at)
+    for name, times, at in ledger.query(
+        "SELECT client, TOTAL(times), MAX(at) FROM failures GROUP BY 1"
+    ):
+        if (site := found.get(name)) is not None:
+            site.failed = int(times)
+            _seen(site, at)
+    for name, reason, times, at in ledger.query(
+        "SELECT sender, reason, TOTAL(times), MAX(at) FROM rejections GROUP BY 1, 2"
+    ):
+        if (site := found.get(name)) is not None:
+            site.rejected += int(times)
+            site.reasons[reason] = int(times)
+            _seen(site, at)
+    if ledger.has_site_results():
+        _add_results(ledger, found)
+    return list(found.values())
+
+
+def _add_results(ledger: LedgerReader, found: dict[str, Site]) -> None:
+    @cache
+    def newest_until(version: int) -> dict[str, SiteResult]:
+        return {name: one for name in found for one in ledger.site_results(name, version, 1)}
+
+    for name, result in newest_until(ledger.latest_version()).items():
+        site = found[name]
+        site.evaluated_version = result.version
+        site.metrics = result.metrics
+        site.held_out = result.examples
+        others = [one for other, one in newest_until(result.version).items() if other != name]
+        site.far = why_far(result, others)
+
+
+def results_since(
+    ledger: LedgerReader, site: str, version: int
+) -> dict[int, tuple[float, dict[str, float]]]:
+    """Returns a site's metrics from this version on, by version, each with the version's time in
+    seconds since the run began.
+    """
+    if not ledger.has_site_results():
+        return {}
+    rows = ledger.query(
+        "SELECT version, elapsed_s, metrics FROM site_results JOIN versions USING (version)"
+        " WHERE site = ? AND version >= ? ORDER BY version",
+        site,
+        version,
+    )
+    return {version: (elapsed_s, json.loads(metrics)) for version, elapsed_s, metrics in rows}
+
+
+def first_versions(ledger: LedgerReader, after: int = -1) -> dict[str, int]:
+    """Returns for each site the first version that contains one of its updates. Sites that the
+    experiment no longer lists are included. after: only later versions count.
+    """
+    return dict(
+        ledger.query(
+            "SELECT client, MIN(version) FROM updates"
+            " WHERE version > ? AND client GLOB '*[^0-9]*' GROUP BY 1",
+            after,
+        )
+    )
+
+
+def _seen(site: Site, at: float | None) -> None:
+    if at is not None:
+        site.seen_at = max(at, site.seen_at or 0.0)

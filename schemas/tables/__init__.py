@@ -1,0 +1,1 @@
+"""The tables of the experiment file, with their keys, defaults and bounds."""

@@ -1,0 +1,101 @@
+"""``[training]`` and ``[weights]``: how clients train, and which weights they send."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, get_args
+
+from pydantic import Field
+
+from fluffle.schemas.table import NonNegative, OnlyWith, PlanTable, Positive, Scalar, Table
+from fluffle.schemas.tables.schedules import Schedule
+
+#: ``worker/engines/registry.py`` has an engine for each of these names.
+EngineName = Literal["tensorflow", "jax", "torch"]
+ENGINE_NAMES: tuple[str, ...] = get_args(EngineName)
+DEFAULT_ENGINE = "tensorflow"
+#: The engines that train several clients in one step.
+ENGINES_WITH_LANES = ("jax",)
+
+
+class TrainingTable(PlanTable):
+    """The local training of a client."""
+
+    newer = ("steps",)
+
+    #: The training engine. tensorflow: each thread trains one client at a time. jax: one step
+    #: trains several clients together, at most as many as the key ``lanes`` says. auto: fluffle run
+    #: selects jax if JAX is installed, supports all settings of the run and is not slower for the
+    #: run's model; otherwise tensorflow. torch: trains a TorchTask. Default: torch for a
+    #: TorchTask, otherwise tensorflow.
+    engine: Literal[EngineName, "auto"] | None = None
+    #: jax, auto: the largest number of clients that train together in one step. Default: up to 8
+    #: under the virtual clock if the model is small and all clients have equally many examples;
+    #: otherwise 1. On CPUs, clients always train alone if their model has convolutions.
+    lanes: Annotated[
+        Annotated[int, Field(ge=1, le=4096)] | None,
+        OnlyWith("engine", (*ENGINES_WITH_LANES, "auto")),
+    ] = None
+    #: How many times a client trains on all its examples in one turn.
+    epochs: int = Field(1, ge=1, le=2**31 - 1)
+    #: The number of optimizer steps in one turn, instead of epochs. Every client does the same
+    #: number of steps, and repeats its examples as often as necessary.
+    steps: int | None = Field(None, ge=1, le=2**31 - 1)
+    #: The number of examples in an optimizer step. The last batch of an epoch may be smaller.
+    batch_size: int = Field(32, ge=1, le=2**31)
+    #: The clients' optimizer: sgd, adam, or the name of any other optimizer of Keras, or of
+    #: torch.optim for a TorchTask. With Keras, sgd and adam are compiled into the training loop.
+    optimizer: str = "adam"
+    #: The learning rate of the clients' optimizer.
+    learning_rate: Positive = 0.001
+    #: sgd: the momentum.
+    momentum: Annotated[float, OnlyWith("optimizer", ("sgd",))] = Field(0.0, ge=0, lt=1)
+    #: sgd: use Nesterov momentum.
+    nesterov: Annotated[bool, OnlyWith("optimizer", ("sgd",))] = False
+    #: Other arguments of the Keras optimizer: beta_1, weight_decay, clipnorm, global_clipnorm,
+    #: use_ema, gradient_accumulation_steps, …. The additional argument no_decay is a list of texts:
+    #: weights whose names contain one of these texts get no weight decay. For a TorchTask: the
+    #: arguments of the torch.optim class, and clipnorm, global_clipnorm, clipvalue and no_decay.
+    optimizer_parameters: dict[str, Scalar] | None = None
+    #: The state of a client's optimizer at the start of a turn. reset: a new state. keep: the state
+    #: after the client's last turn. Default: reset.
+    optimizer_state: Literal["reset", "keep"] | None = None
+    #: How the learning rate changes over the steps of a turn: a table with kind = "cosine", "step"
+    #: or "constant".
+    local_schedule: Schedule | None = None
+    #: How the learning rate changes over the versions: a table with kind = "cosine", "step" or
+    #: "constant".
+    version_schedule: Schedule | None = None
+    #: The strength of FedProx (arXiv 1812.06127), which adds mu/2 |w - w_base|^2 to the local loss.
+    proximal_mu: NonNegative | None = None
+    #: The clients' algorithm: fedprox, moon, ditto, fedrep, or FILE.py:Class beside the experiment
+    #: file. Default: the algorithm that the strategy needs; otherwise plain training.
+    algorithm: str | None = None
+    #: Parameters of the algorithm.
+    algorithm_parameters: dict[str, Scalar] | None = None
+    #: Whether clients keep a state until their next turn. The user's own code returns this state:
+    #: an ArrayTask, or an algorithm from a file.
+    keep_state: bool | None = None
+
+
+#: Patterns for the paths of weights, such as "head/*". ``*`` matches any characters, ``/``
+#: included.
+_Patterns = Annotated[
+    tuple[Annotated[str, Field(min_length=1, max_length=200)], ...],
+    Field(strict=False, min_length=1, max_length=60),
+]
+
+
+class WeightsTable(Table):
+    """Which weights clients send. Each key is a list of patterns for the paths of weights.
+    Without this table, clients send all weights.
+    """
+
+    #: Weights that are sent with every model and update. Default: all weights that match no pattern
+    #: of keep or freeze.
+    send: _Patterns | None = None
+    #: Personal weights: a client keeps them in its state between turns, and does not send them.
+    keep: _Patterns | None = None
+    #: Weights that are not trained. Every worker builds these weights from the task and the seed,
+    #: and only their hash is sent. Default: none. If send is set, the default is all weights that
+    #: match no pattern of send or keep.
+    freeze: _Patterns | None = None

@@ -1,0 +1,285 @@
+"""``ClientData`` has the examples of several clients. Functions such as ``read_csv`` return it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from fluffle.base.errors import printable
+from fluffle.schemas import UserError
+from fluffle.worker.data.declared import in_columns
+from fluffle.worker.data.frames import (
+    as_array,
+    column_names,
+    columns_at,
+    differences,
+    matching_places,
+)
+from fluffle.worker.data.origins import Origin, note
+from fluffle.worker.data.partitions import some_of_each
+from fluffle.worker.data.structure import Examples
+
+#: An array with pictures has at least this number of axes.
+_OF_PICTURE = 3
+#: If pictures have no value above this limit, they were scaled, for example to the range 0 to 1.
+_SCALED = 5
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ClientData:
+    """Examples of several clients, and the owner of each example.
+
+    Let ``dataset()`` of your task return ``examples``, and let ``owners()`` return ``owners``. With
+    partition kind ``natural``, client k then has the examples of ``clients[k]``.
+    """
+
+    #: Inputs and targets, shapes (examples, …).
+    x: NDArray[Any]
+    y: NDArray[Any]
+    #: The number of each example's owner, shape (examples,), 0 to N - 1. None: no owners.
+    owners: NDArray[Any] | None = None
+    #: The owners' names, in the order of their numbers.
+    clients: tuple[str, ...] = ()
+    #: The classes' names, in the order of their numbers. () if ``y`` was read as numbers.
+    classes: tuple[str, ...] = ()
+    #: One line that says how a reader has understood the file. Fluffle prints this line before the
+    #: training. A reader sets this line with ``dataclasses.replace(data, understood=line(…))``.
+    understood: str = ""
+    #: The names of the columns of ``x``, in order. () if the columns have no names.
+    columns: tuple[str, ...] = ()
+    #: The columns that have a unit in the file, such as "weight in kg", in alphabetical order.
+    units: tuple[str, ...] = ()
+    #: The names of the columns of ``y``, in order, if there are several targets.
+    targets: tuple[str, ...] = ()
+    #: Whether the user listed ``columns``. A test file may then have other names for them.
+    columns_are_listed: bool = False
+    #: The warnings in ``understood``. If there are any, Fluffle logs the line as a warning.
+    doubts: tuple[str, ...] = ()
+    #: The columns for which ``drop_rows_with`` has left out rows, each with the number of rows.
+    missing: tuple[tuple[str, int], ...] = ()
+
+    def __post_init__(self) -> None:
+        origin = Origin(self.understood, has_doubts=bool(self.doubts), missing=self.missing)
+        of_inputs = origin._replace(
+            columns=self.columns, units=self.units, columns_are_listed=self.columns_are_listed
+        )
+        note(of_inputs, self.x)
+        of_targets = origin._replace(
+            classes=self.classes, columns=self.targets, columns_are_listed=bool(self.targets)
+        )
+        note(of_targets, self.y)
+        if self.owners is not None:
+            note(Origin(clients=self.clients), self.owners)
+
+    @classmethod
+    def of(
+        cls,
+        clients: Mapping[str, tuple[ArrayLike, ArrayLike]],
+        classes: tuple[str, ...] = (),
+        *,
+        columns: Sequence[str] | None = None,
+    ) -> ClientData:
+        """Make client data from arrays or data frames (x, y) for each client.
+
+        The columns of data frames are matched by name. A client without examples is left out.
+        columns: the columns of x to learn from, in order. Default: those of the first client.
+        Raises: UserError if the clients' arrays do not fit together.
+        """
+        data = cls.joined(clients, classes, columns)
+        empty = [str(name) for name in clients if str(name) not in data.clients]
+        doubts = (*data.doubts_about_scale(), *doubts_about_empty(empty))
+        if not doubts:
+            return data
+        return replace(data, understood=f"ClientData.of: {'; '.join(doubts)}", doubts=doubts)
+
+    @classmethod
+    def joined(
+        cls,
+        clients: Mapping[str, tuple[ArrayLike, ArrayLike]],
+        classes: tuple[str, ...] = (),
+        columns: Sequence[str] | None = None,
+    ) -> ClientData:
+        """Does the same as ``of``, but leaves the warnings to the reader that calls it."""
+        if not clients:
+            raise UserError("these data have no clients")
+        inputs = {}
+        targets = {}
+        for name, (x, y) in clients.items():
+            if np.ma.is_masked(x) or np.ma.is_masked(y):
+                raise UserError(f"{name}: an array has masked values. Fill them with .filled(…).")
+            if _is_empty(x) and _is_empty(y):
+                continue
+            inputs[name] = x if columns is None else in_columns(x, columns, str(name))
+            targets[name] = y
+        if not inputs:
+            raise UserError("none of these clients has an example")
+        x_parts = _matched(inputs, "x")
+        y_parts = _matched(targets, "y")
+        for name in inputs:
+            _check(name, x_parts[name], y_parts[name])
+        sizes = [len(part) for part in y_parts.values()]
+        return cls(
+            np.concatenate([*x_parts.values()]),
+            np.concatenate([*y_parts.values()]),
+            np.repeat(np.arange(len(sizes), dtype=np.int32), sizes),
+            tuple(map(str, inputs)),
+            classes,
+            columns=tuple(columns or _first_names(inputs)),
+            targets=_first_names(targets),
+        )
+
+    @classmethod
+    def by_name(
+        cls,
+        x: NDArray[Any],
+        y: NDArray[Any],
+        whose: NDArray[Any] | None,
+        source: str,
+        classes: tuple[str, ...] = (),
+    ) -> ClientData:
+        """Make client data from arrays.
+
+        whose: the name of each example's client, shape (examples,), or None.
+        source: the name of the data in an error message.
+        Raises: UserError if the arrays do not fit together.
+        """
+        columns = column_names(x)
+        x = as_array(x, f"{source}: x")
+        y = as_array(y, f"{source}: y")
+        _check(source, x, y)
+        if whose is None:
+            return cls(x, y, classes=classes, columns=columns)
+        if whose.shape != (len(y),):
+            raise UserError(
+                f"{source}: there are {len(y)} examples, but the list of their clients has shape "
+                f"{whose.shape}"
+            )
+        names, owners = np.unique(whose, return_inverse=True)
+        order = sorted(range(len(names)), key=lambda i: in_order(str(names[i])))
+        places = np.argsort(order).astype(np.int32)
+        clients = tuple(str(names[i]) for i in order)
+        return cls(x, y, places[owners], clients, classes, columns=columns)
+
+    @property
+    def examples(self) -> Examples:
+        """The inputs and targets, as ``Task.dataset`` and ``Task.test`` must return them."""
+        return Examples(self.x, self.y)
+
+    def split(self, test: float, seed: int = 0) -> tuple[ClientData, ClientData]:
+        """Set aside some of each client's examples at random. ``test`` is their share. Returns the
+        remaining examples and the examples that were set aside.
+
+        Each client keeps at least one example. Raises: UserError if the share is not between 0 and
+        1.
+        """
+        if not 0 < test < 1:
+            raise UserError(f"split(test={test}): the share must be above 0 and below 1")
+        owners = np.zeros(len(self.y), np.int32) if self.owners is None else self.owners
+        held_out = some_of_each(
+            owners,
+            np.random.default_rng(seed),
+            lambda counts: np.minimum(np.rint(counts * test), counts - 1),
+        )
+        return self._only(~held_out), self._only(held_out)
+
+    def _only(self, chosen: NDArray[np.bool_]) -> ClientData:
+        owners = None if self.owners is None else self.owners[chosen]
+        return replace(self, x=self.x[chosen], y=self.y[chosen], owners=owners)
+
+    def doubts_about_scale(self) -> list[str]:
+        """Returns a warning if only some clients seem to have scaled their pictures."""
+        x = self.x
+        if self.owners is None or x.ndim < _OF_PICTURE or x.dtype.kind != "f" or not x.size:
+            return []
+        largest = np.full(len(self.clients), np.nan)
+        np.fmax.at(largest, self.owners, x.max(axis=tuple(range(1, x.ndim))))
+        are_scaled = largest <= _SCALED
+        are_whole = (largest > _SCALED * 20) & (largest <= 255)
+        if not (are_scaled.any() and are_whole.any()):
+            return []
+        scaled = int(are_scaled.argmax())
+        whole = int(are_whole.argmax())
+        # If both clients have fractions, x may be time series or other measurements.
+        if not _has_fractions(x, self.owners == scaled) or _has_fractions(x, self.owners == whole):
+            return []
+        doubt = (
+            f"the largest value in x is {largest[scaled]:g} for {self.clients[scaled]}, but "
+            f"{largest[whole]:g} for {self.clients[whole]}. If these are pictures, scale those of "
+            "all clients in the same way"
+        )
+        return [doubt]
+
+
+def doubts_about_empty(clients: Sequence[str]) -> list[str]:
+    """Returns the warning that these clients have no examples, if there are any."""
+    if not clients:
+        return []
+    names = printable(", ".join(clients), 200)
+    if len(clients) == 1:
+        return [f"1 client without examples is left out: {names}"]
+    return [f"{len(clients):,} clients without examples are left out: {names}"]
+
+
+def _is_empty(values: Any) -> bool:
+    try:
+        return len(values) == 0
+    except TypeError:  # one value, which is refused later
+        return False
+
+
+def _first_names(parts: Mapping[str, Any]) -> tuple[str, ...]:
+    """Returns the names of the columns of the first data frame, or () if there is none."""
+    return next(filter(None, map(column_names, parts.values())), ())
+
+
+def _matched(parts: Mapping[str, Any], what: str) -> dict[str, NDArray[Any]]:
+    """Returns each client's inputs or targets as an array, with the columns in one order.
+
+    what: "x" or "y". Raises: UserError if the arrays do not fit together.
+    """
+    wanted = _first_names(parts)
+    named_by = next((client for client, part in parts.items() if column_names(part)), "")
+    arrays: dict[str, NDArray[Any]] = {}
+    for client, part in parts.items():
+        names = column_names(part)
+        places = matching_places(names, wanted, client, named_by) if names else []
+        if places is None:
+            remedy = "List the common columns in columns=[…], or rename them."
+            raise UserError(
+                f"{client}: {what} {differences(names, wanted)}, unlike {what} of {named_by}. "
+                + (remedy if what == "x" else "Give all clients the same columns.")
+            )
+        arrays[client] = as_array(columns_at(part, places) if names else part, f"{client}: {what}")
+    first_client, first = next(iter(arrays.items()))
+    for client, array in arrays.items():
+        if array.shape[1:] != first.shape[1:]:
+            raise UserError(
+                f"an example's {what} has shape {array.shape[1:]} in the data of {client}, "
+                f"but {first.shape[1:]} in the data of {first_client}"
+            )
+        if (array.dtype.kind in "US") != (first.dtype.kind in "US"):
+            raise UserError(
+                f"{what} has dtype {array.dtype} in the data of {client}, but {first.dtype} "
+                f"in the data of {first_client}. Use numbers in both, or text in both."
+            )
+    return arrays
+
+
+def _check(name: str, x: NDArray[Any], y: NDArray[Any]) -> None:
+    if len(x) != len(y):
+        raise UserError(f"{name}: {len(x)} examples in x, but {len(y)} in y")
+
+
+def _has_fractions(x: NDArray[Any], chosen: NDArray[np.bool_]) -> bool:
+    return any((x[i] != np.rint(x[i])).any() for i in np.flatnonzero(chosen))
+
+
+def in_order(name: str) -> list[tuple[int, str]]:
+    """Returns a sort key for names that contain numbers: site-2 comes before site-10."""
+    pieces = re.split(r"(\d+)", name)
+    return [(int(piece), "") if piece.isdecimal() else (-1, piece) for piece in pieces]

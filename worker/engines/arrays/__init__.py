@@ -1,0 +1,1 @@
+"""The engine of an ``ArrayTask``, whose own code trains and evaluates."""

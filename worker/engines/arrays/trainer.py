@@ -1,0 +1,330 @@
+"""Runs the training and the evaluation of an ``ArrayTask``."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+
+from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.extras import checked_extras, extras_in
+from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.tables.training import TrainingTable
+from fluffle.schemas.tensors import DTYPES, Array, copied, is_float, misfit, model_groups, spec
+from fluffle.worker.engines.arrays.generators import Seeding
+from fluffle.worker.engines.arrays.torch_mode import EvaluationMode
+from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.named_arrays import (
+    as_tensor,
+    bits_of,
+    copied_arrays,
+    own_arrays,
+    own_name,
+    tensor_name,
+    travelling,
+)
+from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.running_statistics import named_statistics, statistics_in
+from fluffle.worker.tasks.training_keys import TrainingKeys
+from fluffle.worker.tasks.warn_once import WarnOnce
+from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
+from fluffle.worker.training.message_size import check_fits
+from fluffle.worker.training.seeds import Streams
+
+#: The prefix of the task's own arrays in a client's state.
+_OWN = "own"
+_BEGINNING = threading.Lock()
+#: The reason why an ArrayTask cannot have simulated stragglers.
+NO_STRAGGLERS = (
+    "stragglers train fewer epochs, but Fluffle cannot shorten the training loop of an ArrayTask"
+)
+
+
+@dataclass(frozen=True)
+class _Shared:
+    """What the trainers of one task and run share."""
+
+    keys: TrainingKeys
+    seeding: Seeding
+    mode: EvaluationMode
+    warn: WarnOnce = field(default_factory=WarnOnce)
+
+
+def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
+    """Give the task the settings of a new run. The runs of a sweep may share one task."""
+    arguments = accepted(task.train, epochs=training.epochs).keys() - _own_defaults(task)
+    keys = TrainingKeys(training, arguments)
+    may_vary = bool(accepted(task.evaluate, version=0, state_of=None))
+    shared = _Shared(keys, Seeding(task), EvaluationMode(task.corrects_mode, may_vary))
+    vars(task)["_of_run"] = shared
+    task.training = keys.outside_turns
+    return shared
+
+
+class ArrayTrainer:
+    """Trains and evaluates with the code of an ``ArrayTask``. Each thread has its own trainer."""
+
+    def __init__(self, plan: Plan) -> None:
+        """Raises: UserError if the experiment has a setting that only the task's own code could
+        apply.
+        """
+        self._plan = plan
+        task = load_task(plan)
+        assert isinstance(task, ArrayTask)
+        self._task = task
+        with _BEGINNING:
+            shared: _Shared | None = vars(task).get("_of_run")
+            if shared is None or dict(shared.keys.table) != dict(plan.training):
+                shared = begin_run(task, plan.training)
+        self._shared = shared
+        if plan.asks is not None or plan.training.algorithm or plan.training.proximal_mu:
+            what = plan.training.algorithm or ("the strategy" if plan.asks else "proximal_mu")
+            raise UserError(
+                f"{what} changes how a client trains, but an ArrayTask trains with its own code. "
+                "Remove this setting, and write the same change into train()."
+            )
+        if plan.weights is not None:
+            raise UserError(
+                "[weights] does not work with an ArrayTask, because the task itself decides what "
+                "it sends"
+            )
+        with Seeding(task).calling("weights", lambda: plan.seed):
+            arrays = copied_arrays(_named(trying(task, task.empty_weights)), "weights()")
+        #: The dtype and shape of each array, by the task's own name.
+        self._spec = spec(arrays)
+        self._statistics = named_statistics(arrays) | {
+            key for key in arrays if key in task.running_statistics
+        }
+        self._has_statistics = has_statistics(task, arrays)
+        check_fits({tensor_name("trainable", key): found for key, found in self._spec.items()})
+
+    def initial(self) -> Tensors:
+        """Returns the weights of version 0."""
+        return first_weights(self._task, self._plan.seed)
+
+    def train(
+        self, base: Tensors, job: Job, stop: Callable[[], bool] | None = None
+    ) -> TrainingResult:
+        """As ``LocalTrainer.train``, but ``stop`` has no effect on the task's own loop.
+
+        Raises: UserError if the task returns something invalid.
+        """
+        streams = job.streams(self._plan.seed)
+        # The aggregator knows the seed, so it must not decide the random numbers of a site.
+        seed = (lambda: _seed_of(streams)) if job.client.isdecimal() else None
+        with self._shared.seeding.calling("train", seed), self._shared.keys.turn(job.version):
+            return self._train(base, job)
+
+    def _train(self, base: Tensors, job: Job) -> TrainingResult:
+        """The result has copies of the task's arrays, because these may be views of a model that
+        the next training changes.
+        """
+        started = time.perf_counter()
+        rng = job.streams(self._plan.seed).generator("task")
+        given = self._own(base), job.client, rng, _own_state(job.state)
+        wants = self._optional_arguments(base, job)
+        made: Any = trying(self._task, lambda: self._task.train(*given, **wants))
+        if not isinstance(made, tuple) or len(made) not in (4, 5):
+            raise UserError("train() must return (weights, examples, metrics, state)")
+        local, examples, metrics, after, *sent = made
+        if not (isinstance(examples, int | np.integer) and examples > 0):
+            raise UserError(f"train() returned {examples!r} as the number of examples")
+        if after and not self._plan.keeps_state:
+            raise UserError(
+                "train() returned a state. To keep this state, set training.keep_state = true."
+            )
+        return TrainingResult(
+            self._checked(local, base),
+            int(examples),
+            numbers(metrics, "train()"),
+            time.perf_counter() - started,
+            extra=checked_extras(sent[0], "train() returned as its fifth value") if sent else {},
+            state=_kept_state(after or {}),
+        )
+
+    def _optional_arguments(self, base: Tensors, job: Job) -> dict[str, Any]:
+        """Returns the optional arguments that the task's ``train`` has. Raises: UserError if it
+        lacks one that this turn needs.
+        """
+        extras = copied(extras_in(base))
+        epochs = job.epochs or self._plan.training.epochs
+        arguments = accepted(
+            self._task.train, version=job.version, extras=extras, steps=job.steps, epochs=epochs
+        )
+        orders = {"extras": extras, "steps": job.steps, "epochs": self._plan.extras and job.epochs}
+        for name in _own_defaults(self._task) & orders.keys():
+            if not orders[name]:
+                del arguments[name]
+        needed = {
+            "extras": extras,
+            "steps": job.steps,
+            "epochs": epochs != self._plan.training.epochs,
+        }
+        missing = [name for name, is_set in needed.items() if is_set and name not in arguments]
+        if missing and self._plan.extras:
+            raise UserError(
+                f"the strategy sends {missing[0]}, but train() has no argument {missing[0]}. Add "
+                "this argument, and use it."
+            )
+        if "epochs" in missing:
+            raise UserError(NO_STRAGGLERS)
+        return arguments
+
+    def evaluate(self, weights: Tensors, scope: Scope = ALL) -> tuple[dict[str, float], int]:
+        """Returns the task's metrics on test examples, and the number of these examples. The
+        number is 0 if the task has no method ``test``.
+        """
+
+        def kept(client: str) -> Tensors | None:
+            # A site has only its own state.
+            return _own_state(scope.state if scope.state_of is None else scope.state_of(client))
+
+        wants = accepted(self._task.evaluate, version=scope.version, state_of=kept)
+        streams = Streams(self._plan.seed, "", 0, scope.version)
+        seed = None if scope.at_site else lambda: _seed_of(streams)
+        evaluate = evaluation(self._task, self._shared, lambda: self._own(weights), wants, seed)
+        metrics = self._shared.mode.evaluated(evaluate, self._has_statistics)
+        decides = {name: value for name, value in metrics.items() if name.startswith(VALIDATION)}
+        if decides and not scope.test:
+            return decides, 0
+        says = type(self._task).test is not ArrayTask.test
+        return metrics, len(self._task.test().y) if says else 0
+
+    def _own(self, tensors: Tensors) -> dict[str, Any]:
+        """Returns copies of these weights under the names that the task uses. Raises: ValueError if
+        the weights do not fit the task's model.
+        """
+        arrays = own_arrays(model_groups(tensors))
+        if wrong := misfit(spec(arrays), self._spec):
+            raise ValueError(f"these weights do not fit {self._plan.task.name}: {wrong}")
+        return {key: np.array(arrays[key]) for key in self._spec}
+
+    def _checked(self, local: Mapping[str, Any], base: Tensors) -> Tensors:
+        """Returns the trained arrays with the names that they have in ``base``. So version 0
+        decides which arrays are trainable, whichever process or release has made it.
+        """
+        arrays = copied_arrays(local, "the weights that train() returned")
+        if unknown := arrays.keys() - self._spec.keys():
+            raise UserError(f"train() returned {sorted(unknown)[0]!r}, but weights() does not")
+        found = {}
+        for name in model_groups(base):
+            key = own_name(name)
+            found[name] = as_tensor(name, self._as_declared(key, arrays))
+            if key in self._statistics and name.startswith("trainable/"):
+                self._shared.warn(
+                    "This run began with running statistics among its trainable weights, so their "
+                    "variances can become negative. Start a new run."
+                )
+            if bits_of(name) and not np.array_equal(found[name], base[name]):
+                self._shared.warn(
+                    f"train() changes {key!r}, but arrays with infinities or numbers beyond "
+                    "±1e30 are not averaged, so each version takes it from one client. Use smaller "
+                    "numbers, such as -1e9."
+                )
+        return found
+
+    def _as_declared(self, key: str, arrays: Tensors) -> Array:
+        """Returns a trained array with the dtype that it has in ``weights()``."""
+        if key not in arrays:
+            raise UserError(f"train() did not return {key!r}, but weights() does")
+        array = arrays[key]
+        dtype, shape = self._spec[key]
+        are_floats = is_float(array) and "float" in dtype
+        if array.shape != shape or not (
+            are_floats or np.can_cast(array.dtype, DTYPES[dtype], "same_kind")
+        ):
+            raise UserError(
+                f"train() returned {key!r} as {array.dtype}{list(array.shape)}, but weights() "
+                f"returns {dtype}{list(shape)}"
+            )
+        return array.astype(DTYPES[dtype], copy=False)
+
+
+def has_statistics(task: ArrayTask, arrays: Tensors) -> bool:
+    """Returns whether running statistics are among these first weights of the task."""
+    return bool(task.running_statistics or statistics_in(arrays))
+
+
+def evaluation(
+    task: ArrayTask,
+    shared: _Shared,
+    arrays: Callable[[], dict[str, Any]],
+    wants: Mapping[str, Any],
+    seed: Callable[[], int] | None,
+) -> Callable[[], dict[str, float]]:
+    """Returns a function that calls the task's ``evaluate``, and may raise a UserError.
+
+    arrays: returns copies of the weights. wants: the optional arguments of ``evaluate``.
+    """
+
+    def evaluate() -> dict[str, float]:
+        own = arrays()
+        with shared.seeding.calling("evaluate", seed):
+            return numbers(trying(task, lambda: task.evaluate(own, **wants)), "evaluate()")
+
+    return evaluate
+
+
+def first_weights(task: ArrayTask, seed: int) -> Tensors:
+    """Returns version 0 of a task. Raises: UserError if an array cannot be sent."""
+    with Seeding(task).calling("weights", lambda: seed):
+        return travelling(_named(trying(task, task.weights)), task.running_statistics)
+
+
+def _named(weights: Any) -> Any:
+    """``weights()`` may number its arrays. The other methods get these numbers as texts."""
+    if not isinstance(weights, Mapping):
+        return weights
+    return {str(key) if isinstance(key, int) else key: array for key, array in weights.items()}
+
+
+def _seed_of(streams: Streams) -> int:
+    return int(streams.seeds("global", 1)[0, 0]) % 2**32
+
+
+def accepted(method: Callable[..., Any], **optional: Any) -> dict[str, Any]:
+    """Returns the keyword arguments in ``optional`` that this method of a task accepts."""
+    known = _parameters_of(getattr(method, "__func__", method))
+    return {name: value for name, value in optional.items() if name in known}
+
+
+def _own_defaults(task: ArrayTask) -> set[str]:
+    """Returns the arguments of ``train`` that have a value of their own, such as ``steps=10``."""
+    known = _parameters_of(getattr(task.train, "__func__", task.train))
+    return {
+        name
+        for name, one in known.items()
+        if one.default is not None and one.default is not one.empty
+    }
+
+
+@lru_cache(maxsize=4)  # a signature takes longer than a small update's arithmetic
+def _parameters_of(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    return inspect.signature(function).parameters
+
+
+def _own_state(state: Tensors | None) -> Tensors | None:
+    """Returns a copy of the task's part of a client's state, with the names that the task uses."""
+    if state is None:
+        return None
+    return {own_name(k): a.copy() for k, a in state.items() if k.startswith(f"{_OWN}/")}
+
+
+def _kept_state(own: Mapping[str, Any]) -> Tensors:
+    """Reverses ``_own_state``. Raises: UserError if a value is not an array."""
+    arrays = copied_arrays(own, "the state that train() returned")
+    return {tensor_name(_OWN, key): array for key, array in arrays.items()}
+
+
+def numbers(metrics: Mapping[str, Any], where: str) -> dict[str, float]:
+    """Returns the metrics as numbers. Raises: UserError."""
+    try:
+        return {str(name): float(value) for name, value in metrics.items()}
+    except (AttributeError, TypeError, ValueError):
+        raise UserError(f"{where} must return its metrics as a dict of numbers") from None

@@ -1,0 +1,1 @@
+"""What only tasks with a Keras model need."""

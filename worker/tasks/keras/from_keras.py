@@ -1,0 +1,137 @@
+"""``keras_task``: makes a task from a Keras model and the data of a script."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas import UserError
+from fluffle.worker.data.batches import are_batches, out_of_batches
+from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.structure import Examples
+from fluffle.worker.tasks.keras.clone import twin_of
+from fluffle.worker.tasks.task import Task
+
+if TYPE_CHECKING:
+    import keras
+
+#: A pair (x, y), or batches that Keras's ``fit`` accepts, such as a ``tf.data.Dataset``.
+Pair = Any
+
+
+def keras_task(
+    model: keras.Model | Callable[[], keras.Model],
+    train: Pair,
+    test: Pair,
+    *,
+    owners: Sequence[int] | NDArray[Any] | None = None,
+    class_weight: Mapping[int, float] | None = None,
+    sample_weight: Sequence[float] | NDArray[Any] | None = None,
+) -> type[Task]:
+    """Makes a task for ``fl.run(task=…)`` from the model and the data that a script passes to
+    ``model.fit(x, y)``.
+
+    model: a model, compiled or not, or a function that makes one. Version 0 has the weights of the
+        given model. If a function makes the model, the run's seed determines the weights of version
+        0. Training never changes the given model.
+    train: the examples of all clients: a pair (x, y), a ``tf.data.Dataset``, a ``PyDataset`` or a
+        PyTorch ``DataLoader``. All of them are read into memory.
+    test: other examples, which no client has.
+        ``train`` and ``test`` can also come from a reader such as ``read_csv``. If the reader gets
+        ``client=``, each client in the file becomes a client of the run, unless ``partition`` or
+        ``clients`` is set.
+    owners: the owner of each training example, 0, 1, 2, …, for ``partition="natural"``.
+    class_weight, sample_weight: the weights of examples in the training loss, as in ``fit``.
+    Raises: UserError for a model of another framework. If the model cannot be copied, the
+        error comes later, in the run.
+    """
+    if not callable(model) or (hasattr(model, "state_dict") and not hasattr(model, "get_weights")):
+        raise UserError(
+            "keras_task takes a Keras model or a function that makes one, not a "
+            f"{type(model).__name__}. For other frameworks see docs/frameworks.md, or write a "
+            "task with fluffle init --kind pytorch or sklearn."
+        )
+    if not isinstance(class_weight, Mapping | None):
+        raise UserError(
+            f"class_weight={class_weight!r} must be a dict with the weight of each class, such as "
+            "{0: 1.0, 1: 2.5}"
+        )
+    own: dict[str, Any] = {}
+    if isinstance(test, ClientData):
+        if isinstance(train, ClientData):
+            of_test = _as_in(train, test)
+            own["test_owners"] = lambda self: of_test
+        test = test.examples
+    if isinstance(train, ClientData):
+        if owners is None and train.owners is not None:
+            owners = train.owners
+            own["is_natural"] = True
+        train = train.examples
+
+    def made(self: Task) -> keras.Model:
+        import keras
+
+        return twin_of(model) if isinstance(model, keras.Model) else model()
+
+    own |= {
+        # Error messages name the file of this module.
+        "__module__": sys._getframe(1).f_globals.get("__name__"),
+        "model": made,
+        # The run stores the text of this function as its code.
+        "make_model": staticmethod(model) if inspect.isfunction(model) else None,
+        "dataset": lambda self: _prepared(self, model, train, "dataset()"),
+        "test": lambda self: _prepared(self, model, test, "test()"),
+        "class_weight": class_weight,
+        "given_examples": {"dataset()": train, "test()": test},  # see ``pickling``
+    }
+    by_order = {"owners": owners, "sample_weight": sample_weight}
+    for name, each in by_order.items():
+        if each is not None and are_batches(train):
+            raise UserError(
+                f"{name}= has one entry for each example, but a {type(train).__name__} has no "
+                "fixed order of examples. Pass arrays instead."
+            )
+    if owners is not None:
+        own.setdefault("is_natural", False)
+        own["owners"] = lambda self: np.asarray(owners)
+        own["clients_of_data"] = len(np.unique(np.asarray(owners)))
+    if sample_weight is not None:
+        own["sample_weights"] = lambda self: np.asarray(sample_weight)
+    return type("KerasTask", (Task,), own)
+
+
+def _as_in(train: ClientData, test: ClientData) -> NDArray[Any] | None:
+    """Returns the owner of each test example. Owners have the same numbers as in ``train``."""
+    if train.owners is None or test.owners is None:
+        return None
+    place = {name: number for number, name in enumerate(train.clients)}
+    numbers = np.array([place.get(name, -1) for name in test.clients], np.int32)
+    return np.take(numbers, test.owners)
+
+
+def _prepared(task: Task, model: Any, pair: Pair, part: str) -> Pair:
+    """Returns the examples after the preprocessing that a KerasHub model does in ``fit``.
+
+    Other models need no preprocessing here, so the function returns ``pair`` unchanged. Raises:
+    UserError if the preprocessor returns weights for parts of an example.
+    """
+    import keras
+
+    if getattr(model, "preprocessor", None) is None or not hasattr(model, "preprocess_samples"):
+        return pair
+    if are_batches(pair):
+        batches = pair
+        pair = out_of_batches(batches, part, None if task.sorts_batches else lambda: batches)
+    x, y, weights = keras.utils.unpack_x_y_sample_weight(model.preprocess_samples(*pair))
+    if weights is not None:
+        raise UserError(
+            f"the preprocessor of {type(model).__name__} gives each token a weight, which Fluffle "
+            "does not support. Make the model with preprocessor=None, and cut the text yourself "
+            "into blocks that have the same number of tokens."
+        )
+    return Examples(*keras.tree.map_structure(np.asarray, (x, y)))

@@ -1,0 +1,190 @@
+"""Compiles a model with its task's loss and metrics, which are Keras objects or their names."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from fluffle.base.errors import nearest, printable
+from fluffle.schemas import UserError
+from fluffle.worker.aliases import LossOrMetric
+from fluffle.worker.keras_internals import compiled_with
+from fluffle.worker.tasks.keras.accuracy import (
+    binary_accuracy,
+    default_accuracy,
+    has_several_labels,
+)
+
+if TYPE_CHECKING:
+    import keras
+
+    from fluffle.worker.tasks.task import Task
+
+#: Short names of metrics. Keras's ``compile`` chooses the variant that fits the loss.
+_SHORT = ("accuracy", "acc", "crossentropy", "ce")
+#: Names of metrics that Fluffle reports as ``accuracy``.
+_ACCURACIES = ("acc", "sparse_categorical_accuracy", "categorical_accuracy", "binary_accuracy")
+
+
+def compile_model(
+    task: Task, model: keras.Model, optimizer: Any = None, weighted: bool = False
+) -> None:
+    """Compile the model with the task's loss and metrics. Raises: UserError if Keras does not know
+    the loss or a metric.
+
+    If the task does not define a loss or metrics, the model keeps those with which ``model()``
+    compiled it.
+    weighted: whether the metrics use the weights of examples, as the loss does.
+    """
+    import keras
+
+    loss = loss_of(task, model)
+    metrics = _said(task, model, "metrics")
+    if metrics is None:
+        metrics = (default_accuracy(loss, model),) if "crossentropy" in _kind(loss) else ()
+    if isinstance(metrics, str) or not hasattr(metrics, "__iter__"):
+        metrics = (metrics,)
+    if re.search("binary(focal)?crossentropy|^bce$", _kind(loss)):
+        metrics = _each(partial(_for_binary_loss, task, model, loss), metrics)
+    # If the model is already compiled, call Keras's own compile(). The model may have its own
+    # compile(), which takes other arguments. All other changes that the model's own compile() has
+    # made to the model remain.
+    compile_it = partial(keras.Model.compile, model) if model.compiled else model.compile
+    compile_it(
+        optimizer=optimizer,
+        loss=_each(lambda loss: _known(loss, "loss", keras.losses.get, keras.losses), loss),
+        loss_weights=_said(task, model, "loss_weights"),
+        # With an empty list of metrics, Keras would need a target for each output.
+        **{"weighted_metrics" if weighted else "metrics": _each(_Metrics().made, metrics) or None},
+    )
+
+
+def _for_binary_loss(
+    task: Task, model: keras.Model, loss: LossOrMetric, metric: LossOrMetric
+) -> LossOrMetric:
+    """Returns the metric. If examples have several labels, "accuracy" counts each label."""
+    if metric in ("accuracy", "acc") and has_several_labels(task, model):
+        return binary_accuracy(loss, metric)
+    return metric
+
+
+def loss_of(task: Task, model: keras.Model) -> LossOrMetric:
+    """Returns the task's loss, or else the loss with which ``model()`` compiled the model."""
+    return _said(task, model, "loss")
+
+
+def _said(task: Task, model: keras.Model, name: str) -> Any:
+    """Returns the task's value for an argument of ``compile``, or else that of ``model()``."""
+    from fluffle.worker.tasks.task import Task
+
+    own = getattr(task, name)
+    if inspect.ismethod(own) and own.__self__ is task and not _is_method(own.__func__):
+        return own.__func__  # Python binds the function in ``loss = my_function`` as a method
+    if not model.compiled or own is not getattr(Task, name):
+        return own
+    given = compiled_with(model)[name]
+    return own if given is None else given
+
+
+def _is_method(function: Callable[..., Any]) -> bool:
+    """Returns whether a loss or a metric takes the task before its targets and predictions."""
+    parameters = inspect.signature(function).parameters
+    needed = [one for one in parameters.values() if one.default is one.empty]
+    positional = sum(one.kind <= one.POSITIONAL_OR_KEYWORD for one in needed)
+    return next(iter(parameters), "") == "self" or positional > 2
+
+
+def named_accuracy(metrics: dict[str, float]) -> dict[str, float]:
+    """Returns the metrics. If only one of them is an accuracy, it gets the name ``accuracy``."""
+    found = [name for name in metrics if name in _ACCURACIES]
+    if "accuracy" in metrics or len(found) != 1:
+        return metrics
+    return {"accuracy" if name in found else name: value for name, value in metrics.items()}
+
+
+def _each(function: Callable[[Any], Any], named: Any) -> Any:
+    """Calls ``function`` for each loss or metric in a structure. Returns the results in the same
+    structure, with lists instead of tuples.
+    """
+    if isinstance(named, Mapping):
+        return {key: _each(function, one) for key, one in named.items()}
+    if isinstance(named, list | tuple):
+        return [_each(function, one) for one in named]
+    return function(named)
+
+
+class _Metrics:
+    """Makes new metric objects for each trainer, because metric objects store a trainer's counts.
+
+    Names that Keras generated are numbered within the task. Keras itself counts within the process,
+    so the same metric would be ``auc`` in the first trainer and ``auc_1`` in the second.
+    """
+
+    def __init__(self) -> None:
+        self._made_up: Counter[str] = Counter()
+
+    def made(self, metric: LossOrMetric) -> LossOrMetric:
+        """Returns the metric to pass to Keras's ``compile``."""
+        import keras
+
+        if isinstance(metric, type) and issubclass(metric, keras.metrics.Metric):
+            return self._named(metric())
+        if isinstance(metric, keras.metrics.Metric):
+            return self._named(_copy_of(metric))
+        if metric is None or metric in _SHORT:
+            return metric
+        return _known(metric, "metric", keras.metrics.get, keras.metrics)
+
+    def _named(self, metric: LossOrMetric) -> LossOrMetric:
+        name = re.sub(r"_\d+$", "", metric.name)
+        if name.replace("_", "") == type(metric).__name__.lower():
+            number = self._made_up[name]
+            self._made_up[name] += 1
+            metric.name = f"{name}_{number}" if number else name
+        return metric
+
+
+def _copy_of(metric: LossOrMetric) -> LossOrMetric:
+    """Returns a copy of a metric.
+
+    A user's own metric is copied by its attributes, because users rarely write get_config().
+    """
+    kind = type(metric)
+    try:
+        if kind.__module__.partition(".")[0] == "keras":
+            return kind.from_config(metric.get_config())
+        twin = object.__new__(kind)
+        twin.__dict__.update(copy.deepcopy(vars(metric), {id(metric): twin}))
+        return twin
+    except Exception as error:
+        raise UserError(
+            f"Fluffle cannot make a copy of the metric {metric.name} for each trainer. Put the "
+            f"class itself ({kind.__name__}) into metrics, or let get_config() return the "
+            f"arguments of __init__: {printable(str(error), 200)}"
+        ) from error
+
+
+def _known(what: Any, kind: str, get: Any, module: Any) -> Any:
+    """Returns ``what`` unchanged. Raises: UserError if it is a name that Keras does not know."""
+    if not isinstance(what, str):
+        return what
+    try:
+        get(what)
+    except ValueError:
+        near = nearest(what, [*vars(module), *_SHORT])
+        meant = f"did you mean {near!r}?" if near else "https://keras.io/api lists all"
+        raise UserError(f"Keras has no {kind} {what!r}: {meant}") from None
+    return what
+
+
+def _kind(loss: LossOrMetric) -> str:
+    """Returns a loss's name in small letters and without _. Several losses have the name ""."""
+    if isinstance(loss, dict | list | tuple):
+        return ""  # it is not clear which output's accuracy to use
+    name = getattr(loss, "name", None) or getattr(loss, "__name__", None) or str(loss)
+    return name.lower().replace("_", "")

@@ -1,0 +1,245 @@
+"""A task with a PyTorch model, which Fluffle's own loop trains.
+
+This module imports PyTorch only inside methods, so every process can import it.
+"""
+
+from __future__ import annotations
+
+import copy
+import importlib.util
+import inspect
+import sys
+from abc import abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Literal, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.base.errors import describe
+from fluffle.plugins.code_files import GIVEN
+from fluffle.schemas import UserError
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.worker.aliases import Nested, Tensor
+from fluffle.worker.tasks.global_generators import seeded
+from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
+from fluffle.worker.tasks.torch.description import described, is_module
+
+if TYPE_CHECKING:
+    from torch import nn
+
+#: A function of the model's outputs and the targets. Returns the mean over the batch.
+Measure = Callable[[Any, Any], Tensor]
+Precision = Literal["bfloat16", "float16"]
+
+
+class TorchTask(Task):
+    """A PyTorch model and the examples of every client. Fluffle writes the training loop, so all
+    keys of ``[training]``, all algorithms and ``[weights]`` apply.
+
+    ``dataset()``, ``test()`` and ``validation()`` return a pair (x, y) of arrays or tensors, a
+    ``torch.utils.data.Dataset``, a data set of Hugging Face, or ``ClientData``. They may also
+    return a dict with one of these for each client, for ``partition.kind = "natural"``.
+    """
+
+    #: ``loss(outputs, y)``, such as ``nn.MSELoss()``. None: the cross-entropy of logits.
+    loss: Measure | None = None
+    #: Functions ``metric(outputs, y)`` by name. Each returns its mean over the batch. None: the
+    #: accuracy, if the targets are classes.
+    metrics: Mapping[str, Measure] | None = None  # type: ignore[assignment]
+    #: The dtype in which ``torch.autocast`` computes. With float16, the loss is scaled.
+    mixed_precision: Precision | None = None
+
+    @classmethod
+    def of(cls, table: TaskTable, partition: PartitionTable, seed: int) -> Self:
+        """As ``Task.of``. The global random generators have the run's seed in ``__init__``, and
+        while the data are read. Raises: UserError if PyTorch is not installed.
+        """
+        check_torch()
+        import torch  # noqa: F401  # so that its generator gets the seed
+
+        with seeded(seed):
+            return super().of(table, partition, seed)
+
+    @abstractmethod
+    def model(self) -> nn.Module:
+        """Returns a new model. The caller sets the random seed for the initial weights."""
+
+    @abstractmethod
+    def dataset(self) -> Any:
+        """Returns the training examples of all clients."""
+
+    @abstractmethod
+    def test(self) -> Any:
+        """Returns the examples for evaluations of the model. No client trains on them."""
+
+    def collate(self, items: list[Any]) -> Any:
+        """Returns a batch of a ``Dataset``'s items, like ``collate_fn`` of a ``DataLoader``."""
+        from torch.utils.data import default_collate
+
+        try:
+            return default_collate(items)
+        except RuntimeError as error:
+            if "equal size" not in str(error):
+                raise
+            raise UserError(
+                f"the examples differ in shape ({error}). Give them one size, or pad each batch "
+                "in collate()."
+            ) from error
+
+    def augment(self, x: Nested) -> Nested:
+        """Changes the inputs of a training batch at random, before ``preprocess``. Evaluations do
+        not call this method.
+        """
+        return x
+
+    def preprocess(self, x: Nested) -> Nested:
+        """Converts the inputs of a batch, which are tensors, to the form that the model needs."""
+        return x
+
+    def step(self, model: nn.Module, batch: Any) -> Tensor | tuple[Tensor, Any]:
+        """Optional: returns the mean loss of a batch, or the loss and the outputs for the metrics.
+        Without this method, the loss is ``loss(model(x), y)``.
+
+        batch: as a ``DataLoader`` would make it, on the model's device. ``model.training`` says
+        whether this is a training or an evaluation.
+        """
+        raise NotImplementedError
+
+    def owners(self) -> NDArray[Any] | None:
+        """Returns the owner of each training example, if ``dataset()`` names its clients."""
+        return part_read(self, "dataset").owners
+
+    def test_owners(self) -> NDArray[Any] | None:
+        """Returns the owner of each test example, if ``test()`` names its clients."""
+        return owners_as_in(part_read(self, "dataset"), part_read(self, "test"))
+
+    def _returned(self, part: str) -> Any:
+        with seeded(self.seed):
+            if part not in self._parts:
+                self._parts[part] = part_of(getattr(self, part)(), f"{part}()")
+        if self.partition.noise and part == "dataset" and self._parts[part].items is not None:
+            raise UserError(
+                "partition.noise changes arrays, but dataset() is a Dataset. Remove "
+                "partition.noise, or return a pair (x, y)."
+            )
+        return self._parts[part].examples
+
+    @cached_property
+    def _parts(self) -> dict[str, Part]:
+        return {}
+
+
+def check_torch() -> None:
+    """Raises: UserError if PyTorch is not installed."""
+    if importlib.util.find_spec("torch") is None:
+        raise UserError(
+            "a TorchTask needs PyTorch, which is not installed: pip install 'fluffle[torch]'"
+        )
+
+
+def has_step(task: TorchTask) -> bool:
+    """Returns whether the task computes its loss in its own ``step``."""
+    return type(task).step is not TorchTask.step
+
+
+def part_read(task: TorchTask, part: str) -> Part:
+    """Returns what the method with this name has returned. The method is called only once."""
+    if part not in task._parts:
+        examples_of(task, part)
+    return task._parts[part]
+
+
+def torch_task(
+    model: nn.Module | Callable[[], nn.Module],
+    train: Any,
+    test: Any,
+    *,
+    loss: Measure | None = None,
+    metrics: Mapping[str, Measure] | None = None,
+    step: Callable[[nn.Module, Any], Any] | None = None,
+    augment: Callable[[Any], Any] | None = None,
+    preprocess: Callable[[Any], Any] | None = None,
+    collate: Callable[[list[Any]], Any] | None = None,
+    owners: Sequence[Any] | NDArray[Any] | None = None,
+    mixed_precision: Precision | None = None,
+) -> type[TorchTask]:
+    """Makes a task for ``fl.run(task=…)`` from a PyTorch model and its data.
+
+    model: an ``nn.Module``, or a function or class that makes one. Version 0 has the weights of the
+        given module, which training never changes. If the model is made anew, the run's seed
+        determines the weights of version 0.
+    train: the examples of all clients: a pair (x, y) of arrays or tensors, a ``Dataset``, a data
+        set of Hugging Face, or ``ClientData``. If it is a dict with one of these for each client,
+        they become the clients of the run, unless ``partition`` or ``clients`` is set.
+    test: other examples, which no client has.
+    owners: the owner of each training example, for ``partition="natural"``.
+    loss, metrics, step, augment, preprocess, collate, mixed_precision: as in ``TorchTask``.
+    Raises: UserError for a model of another framework.
+    """
+    if not callable(model) or hasattr(model, "get_weights"):
+        raise UserError(
+            "torch_task takes an nn.Module or a function that makes one, not a "
+            f"{type(model).__name__}. For a Keras model, use keras_task."
+        )
+
+    if owners is not None and np.ndim(owners) != 1:
+        raise UserError(
+            "owners must have one value for each training example. For a column, pass its values, "
+            "such as train['client']."
+        )
+
+    def made(self: TorchTask) -> nn.Module:
+        return _copy_of(model) if is_module(model) else model()
+
+    functions = {
+        "loss": loss,
+        "step": step,
+        "augment": augment,
+        "preprocess": preprocess,
+        "collate": collate,
+        # The run stores the text of functions as its code.
+        "make_model": model if inspect.isfunction(model) else None,
+    }
+    own: dict[str, Any] = {
+        # Error messages name the file of this module.
+        "__module__": sys._getframe(1).f_globals.get("__name__"),
+        "model": made,
+        "dataset": lambda self: train,
+        "test": lambda self: test,
+        "metrics": metrics,
+        "mixed_precision": mixed_precision,
+        GIVEN: described(model, loss, mixed_precision),
+    }
+    own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}
+    if owners is not None:
+        names, numbers = np.unique(np.asarray(owners), return_inverse=True)
+        own |= {"owners": lambda self: numbers, "test_owners": lambda self: None}
+        own |= {"is_natural": False, "clients_of_data": len(names)}
+    elif clients := clients_of(train):
+        own |= {"is_natural": True, "clients_of_data": len(clients)}
+    return type("TorchTask", (TorchTask,), own)
+
+
+def _copy_of(model: Any) -> nn.Module:
+    """Raises: UserError if there is no copy that trains as the model does."""
+    places = set()
+    for key, parameter in model.named_parameters():
+        has_values = not getattr(parameter, "materialize", None) and parameter.numel() > 0
+        place = parameter.data_ptr() if has_values else key
+        if place in places or getattr(parameter, "_backward_hooks", None):
+            lost = "its shared memory" if place in places else "its hook"
+            raise UserError(
+                f"in a copy of the model, {key} would lose {lost}. Give torch_task a function that "
+                "makes the model."
+            )
+        places.add(place)
+    try:
+        return copy.deepcopy(model)
+    except (RuntimeError, TypeError) as error:
+        raise UserError(
+            f"the model cannot be copied ({describe(error, 200)}). Give torch_task a function "
+            "that makes the model."
+        ) from error

@@ -1,0 +1,1 @@
+"""What TensorFlow and JAX share: Keras's models, variables, optimizers and files."""

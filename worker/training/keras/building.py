@@ -1,0 +1,93 @@
+"""Functions that build Keras models from a seed, and convert their metrics to numbers."""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import keras
+import numpy as np
+
+from fluffle.base.errors import printable
+from fluffle.schemas import UserError
+from fluffle.worker.aliases import Leaf
+from fluffle.worker.data.structure import mapped
+from fluffle.worker.tasks.keras.losses import named_accuracy
+from fluffle.worker.tasks.task import Task, examples_of
+
+#: This lock is held while models are built or traced, because Keras's initialisers use seeds that
+#: the whole process shares.
+BUILDING = threading.RLock()
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Inside this context, new Keras models get their initial weights from this seed.
+    After the context, the random generators of Python and NumPy continue as if nothing had
+    happened.
+    """
+    with BUILDING:
+        python = random.getstate()
+        numpy = np.random.get_state()
+        keras.utils.set_random_seed(seed)
+        try:
+            yield
+        finally:
+            random.setstate(python)
+            np.random.set_state(numpy)
+
+
+def new_model(task: Task) -> keras.Model:
+    """Returns a new model from the task's ``model()``. If the model has no weights yet, they are
+    created for the task's examples, as in ``fit``.
+
+    Raises: UserError if the model cannot get weights.
+    """
+    model = task.model()
+    if not isinstance(model, keras.Model):
+        kind = "nothing" if model is None else f"a {type(model).__name__}"
+        raise UserError(f"model() returned {kind}. Return a keras.Model.")
+    # If a model has no build() of its own, Keras's build() sets ``built``, but makes no weights.
+    if not model.built or not all(layer.built for layer in model.layers):
+        with BUILDING:
+            _build(task, model)
+    return model
+
+
+def _build(task: Task, model: keras.Model) -> None:
+    def symbol(batch: Leaf) -> keras.KerasTensor:
+        dtype = keras.backend.standardize_dtype(batch.dtype)
+        return keras.KerasTensor((None, *batch.shape[1:]), dtype)
+
+    error: Exception | None = None
+    for part in ("dataset", "test"):  # an evaluator may only have test examples
+        try:
+            first = mapped(lambda array: keras.ops.array(array[:2]), examples_of(task, part).x)
+            model(mapped(symbol, task.preprocess(first)))
+            break
+        except Exception as failed:
+            error = error or failed
+    if model.built:
+        return
+    raise UserError(
+        "model() returned a model that has no weights, even after Fluffle called it on examples. "
+        "Begin the model with keras.Input(…), or call the model once in model(): "
+        f"{printable(str(error), 300)}"
+    ) from error
+
+
+def floats(metrics: dict[str, Any]) -> dict[str, float]:
+    """Returns an evaluation's results as numbers. If a result has several values, these values get
+    the names NAME_0, NAME_1, …
+    """
+    found: dict[str, float] = {}
+    for name, value in metrics.items():
+        values = np.asarray(value, np.float64)
+        if values.ndim == 0:
+            found[name] = float(values)
+        else:
+            found |= {f"{name}_{i}": float(v) for i, v in enumerate(values.reshape(-1))}
+    return named_accuracy(found)

@@ -1,0 +1,96 @@
+"""Makes optimizers of Keras, with all their parameters."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+import keras
+import numpy as np
+
+from fluffle.base.errors import nearest, printable
+from fluffle.schemas import UserError
+from fluffle.schemas.tables.training import TrainingTable
+from fluffle.worker.aliases import Variable
+
+
+def of_keras(table: TrainingTable) -> keras.Optimizer:
+    """Returns the Keras optimizer that this table names. Raises: UserError if Keras has no such
+    optimizer, or if the optimizer does not accept the parameters.
+    """
+    kind = _class_of(table.optimizer)
+    parameters = dict(table.optimizer_parameters or {})
+    no_decay = parameters.pop("no_decay", [])
+    taken = [n for n in inspect.signature(kind.__init__).parameters if n not in _NO_PARAMETERS]
+    for name in parameters:
+        if name not in taken:
+            near = nearest(name, taken)
+            meant = f"did you mean {near}? " if near else ""
+            raise UserError(
+                f"training.optimizer_parameters.{name}: {meant}{kind.__name__} takes "
+                f"{', '.join(taken)}, and no_decay"
+            )
+    if table.optimizer.lower() == "sgd":
+        parameters = {"momentum": table.momentum, "nesterov": table.nesterov} | parameters
+    try:
+        made = kind(learning_rate=table.learning_rate, **parameters)
+        if no_decay:
+            made.exclude_from_weight_decay(var_names=no_decay)
+    except (ValueError, TypeError) as error:
+        raise UserError(
+            f"training.optimizer_parameters: {kind.__name__}: {printable(str(error), 300)}"
+        ) from error
+    return made
+
+
+def build(optimizer: keras.Optimizer, variables: Sequence[Variable]) -> dict[int, int]:
+    """Build the optimizer for these variables of a model.
+
+    Some optimizers, such as ScheduleFreeAdamW, have variables that start as a copy of a weight.
+    Returns a dict from the position of each such variable to the position of the copied weight. All
+    other variables of the optimizer start with fixed values, and have these values after this call.
+    """
+    values = [keras.ops.copy(v) for v in variables]
+    marks = dict[tuple[float, tuple[int, ...]], int]()
+    for i, v in enumerate(variables):
+        mark = (128.0 + i % 128) * 2 ** (i // 128 % 8)  # every dtype can represent this number
+        marks[mark, tuple(v.shape)] = i
+        v.assign(keras.ops.full(v.shape, mark, v.dtype))
+    try:
+        optimizer.build(variables)
+    finally:
+        for v, value in zip(variables, values, strict=True):
+            v.assign(value)
+    copies = {}
+    for place, slot in enumerate(optimizer.variables):
+        first = np.asarray(keras.ops.reshape(slot, (-1,))[:1], float)  # a variable may be empty
+        if (weight := marks.get((*first, tuple(slot.shape)))) is not None:
+            copies[place] = weight
+    return copies
+
+
+#: Arguments that ``optimizer_parameters`` cannot set. Some of them have their own keys.
+_NO_PARAMETERS = ("self", "learning_rate", "name", "kwargs", "loss_scale_factor")
+
+
+def _class_of(name: str) -> Any:
+    """Returns the class of keras.optimizers with this name, in any letter case. Raises:
+    UserError.
+    """
+    known = {
+        made.__name__: made
+        for made in vars(keras.optimizers).values()
+        if inspect.isclass(made)
+        and issubclass(made, keras.optimizers.Optimizer)
+        and made.__name__ not in ("Optimizer", "LossScaleOptimizer", "MultiOptimizer")
+    }
+    by_name = {made.lower(): made for made in known}
+    if name.lower() in by_name:
+        return known[by_name[name.lower()]]
+    near = nearest(name, known)
+    meant = f". Did you mean {near}?" if near else ""
+    raise UserError(
+        f"training.optimizer = {name!r} must be sgd, adam, or another optimizer of "
+        f"keras.optimizers: {', '.join(sorted(known))}{meant}"
+    )

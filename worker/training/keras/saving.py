@@ -1,0 +1,120 @@
+"""Saves the global model as a Keras model.
+
+A task's ``preprocess`` is code, and not part of the Keras model. So a ``.keras`` file needs
+preprocessed inputs, whereas a SavedModel takes raw inputs.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import keras
+import numpy as np
+
+from fluffle.schemas import Plan, Tensors
+from fluffle.schemas.tensors import spec
+from fluffle.worker.aliases import Leaf
+from fluffle.worker.data.structure import mapped
+from fluffle.worker.tasks.keras.losses import compile_model
+from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.training.algorithms.registry import own_model
+from fluffle.worker.training.keras.building import new_model, seeded
+from fluffle.worker.training.keras.local_state import use_statistics
+from fluffle.worker.training.keras.optimizers import of_keras
+from fluffle.worker.training.keras.variables import (
+    has_own,
+    parameters_of,
+    payload,
+    tables_of,
+    weights_of,
+)
+from fluffle.worker.training.keras.weight_groups import travel_of
+
+
+def keras_model(plan: Plan, weights: Tensors, state: Tensors | None = None) -> keras.Model:
+    """Returns the task's Keras model with these weights, compiled with the task's loss and
+    metrics.
+
+    state: the state of a client, if the model should have the client's personal weights. The
+    model's optimizer is the same as on clients. Raises: ValueError if ``weights`` do not fit the
+    model; UserError.
+    """
+    task = load_task(plan)
+    with seeded(plan.seed):  # the same seed as in every trainer
+        model = new_model(task)
+    return compiled(with_weights(model, plan, weights, state), task, plan)
+
+
+def with_weights(
+    model: keras.Model, plan: Plan, weights: Tensors, state: Tensors | None
+) -> keras.Model:
+    """Assign the weights to the model; returns the model. Raises: as ``keras_model``."""
+    travel = travel_of(plan.weights, model)
+    if state is not None:
+        weights = own_model(plan, state) or weights
+    if travel is not None:
+        weights = travel.inward(weights, state)
+    if spec(payload(model)) != spec(weights):
+        raise ValueError(f"these weights do not fit the model of {plan.task.name}")
+    tables = tables_of(model)
+    if tables is not None and not np.array_equal(tables, [*weights.values()][-1]):
+        raise ValueError(
+            f"the look-up layers of {plan.task.name} have different entries in this process than "
+            "in the run"
+        )
+    for name, variable in weights_of(model).items():
+        variable.assign(weights[name])
+    use_statistics(model)
+    return model
+
+
+def compiled(model: keras.Model, task: Task, plan: Plan) -> keras.Model:
+    """Compile the model as clients do; returns the model."""
+    if model.compiled and has_own(model, "train_step"):  # the model has its own optimizers
+        return model
+    optimizer = of_keras(plan.training)
+    optimizer.build(parameters_of(model))  # otherwise Keras warns when the file is loaded
+    compile_model(task, model, optimizer)
+    return model
+
+
+def save(model: keras.Model, plan: Plan, path: Path, inputs: Any = None) -> None:
+    """Write the model to a ``.keras`` file, or to a folder as a TensorFlow SavedModel.
+
+    The SavedModel's endpoint ``serve`` takes inputs in the form that ``Task.test`` returns.
+    inputs: their types, as in ``ExampleFacts``. Default: the task reads its test examples.
+    """
+    if path.suffix == ".keras":
+        temporary = path.with_name(f".{path.name}.partial.keras")
+        model.save(temporary)
+        temporary.replace(path)
+        return
+    task = load_task(plan)
+    archive = keras.export.ExportArchive()
+    archive.track(model)
+    archive.add_endpoint("serve", _serving(model, task), [_input_of(task, inputs)])
+    archive.write_out(str(path), verbose=False)
+
+
+def _serving(model: keras.Model, task: Task):  # type: ignore[no-untyped-def]
+    return lambda x: model(task.preprocess(x), training=False)
+
+
+def _input_of(task: Task, inputs: Any) -> Any:
+    import tensorflow as tf
+
+    def described(text: str) -> tf.TensorSpec:
+        dtype, bracket, shape = text.partition("[")
+        return tf.TensorSpec([None, *json.loads(bracket + shape)], dtype)
+
+    if isinstance(inputs, str | dict):  # JSON does not distinguish a list from a tuple
+        return tf.nest.map_structure(described, inputs)
+
+    def spec_of(array: Leaf) -> tf.TensorSpec:
+        x = tf.convert_to_tensor(array[:1])
+        return tf.TensorSpec([None, *x.shape[1:]], x.dtype)
+
+    return mapped(spec_of, examples_of(task, "test").x)

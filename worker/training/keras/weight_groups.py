@@ -1,0 +1,101 @@
+"""Applies the table ``[weights]`` to a Keras model: finds the weights' paths, and freezes weights.
+
+Inside a trainer, weights are numbered as if there were no groups.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+import keras
+
+from fluffle.schemas.tables.training import WeightsTable
+from fluffle.schemas.tensors import spec
+from fluffle.worker.aliases import Variable
+from fluffle.worker.keras_internals import layers_of
+from fluffle.worker.training.keras.variables import payload, weights_of
+from fluffle.worker.training.message_size import check_fits
+from fluffle.worker.training.travel import Group, Travel, grouped
+
+
+def travel_of(table: WeightsTable | None, model: keras.Model) -> Travel | None:
+    """Freeze the weights of the group ``freeze``. Returns the model's groups, or None without a
+    table. Raises: UserError if the patterns do not fit the model.
+    """
+    if table is None:
+        return None
+    groups = groups_of(table, model)
+    _freeze(model, {key for key, group in groups.items() if group == "freeze"})
+    paths = paths_of(model)
+    weights = weights_of(model)
+    return Travel(
+        payload(model),
+        {name: groups[id(v)] for name, v in weights.items()},
+        {name: f"{name.partition('/')[0]}/{paths[id(v)]}" for name, v in weights.items()},
+    )
+
+
+def check_travels(model: keras.Model, travel: Travel | None, copies: int = 1) -> None:
+    """Check that the weights to send are not too large for a message. Raises: UserError.
+
+    copies: the number of tensors that are sent for each trainable tensor.
+    """
+    if travel is None:
+        check_fits(spec(payload(model)), lambda: named_paths(model), copies)
+    else:
+        check_fits(spec(travel.initial()), copies=copies)
+
+
+def groups_of(table: WeightsTable, model: keras.Model) -> Mapping[int, Group]:
+    """Returns the group of each weight. Raises: UserError if the patterns do not fit the model."""
+    return grouped(table, {path: key for key, path in paths_of(model).items()})
+
+
+def paths_of(model: keras.Model) -> dict[int, str]:
+    """Returns the path of each weight, such as layer/…/name. This path is the same on every
+    machine.
+
+    Keras numbers the names that it generates, and continues these numbers from model to model. In
+    these paths, the numbers start again in each model.
+    """
+    names: dict[str, str] = {}
+    counts: dict[str, int] = {}
+    for layer in layers_of(model):
+        snake = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", type(layer).__name__).lower()
+        made_up = re.fullmatch(rf"({snake}|sequential|functional|model)(_\d+)?", layer.name)
+        if made_up and layer is not model and layer.name not in names:
+            number = counts[made_up[1]] = counts.get(made_up[1], -1) + 1
+            names[layer.name] = f"{made_up[1]}_{number}" if number else made_up[1]
+    found: dict[int, str] = {}
+    taken: set[str] = set()
+    for v in model.weights:
+        parts = v.path.split("/")
+        parts = parts[1:] if parts[0] == model.name and len(parts) > 1 else parts
+        path = "/".join(re.sub(r"[^A-Za-z0-9_.-]", "_", names.get(p, p)) for p in parts)
+        number = 1
+        unique = path
+        while unique in taken:
+            unique = f"{path}.{number}"
+            number = number + 1
+        found[id(v)] = unique
+        taken.add(unique)
+    return found
+
+
+def named_paths(model: keras.Model) -> dict[str, str]:
+    """Returns a dict from each weight's name in messages to its path."""
+    paths = paths_of(model)
+    return {name: paths[id(v)] for name, v in weights_of(model).items()}
+
+
+def _freeze(model: keras.Model, frozen: set[int]) -> None:
+    """Freeze these weights. A completely frozen layer is not trainable, so that batch
+    normalisation keeps its statistics.
+    """
+    for layer in layers_of(model):
+        own: list[Variable] = [v for v in layer.weights if id(v) in frozen]
+        if layer.weights and len(own) == len(layer.weights):
+            layer.trainable = False
+        for v in own:
+            v.trainable = False
