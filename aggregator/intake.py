@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from fluffle.aggregator.coordinator.admission import SENDER_CHECKS, first_reason
 from fluffle.base.memory import memory
+from fluffle.base.saved import saved
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.schemas import DecodeError, Experiment
@@ -49,6 +50,8 @@ class Intake:
     """A leader's messages, from their delivery to their ack. Until the size of the model is known,
     the broker delivers only one message at a time.
     """
+
+    SAVED = saved("unacked")
 
     def __init__(self, port: AggregatorPort, experiment: Experiment, resumes: bool) -> None:
         """resumes: whether the run resumes from its ledger. A virtual run resumes from a

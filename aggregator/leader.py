@@ -54,6 +54,7 @@ from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.task_headers import task_headers, warn_if_unchecked
 from fluffle.base.errors import UserError, printable
+from fluffle.base.saved import saved
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.schemas import (
     Assignment,
@@ -87,6 +88,8 @@ class Leader:
     the connection to the broker, must hold the leader's lock. The ledger must be in this leader's
     epoch.
     """
+
+    SAVED = saved("coordinator", "_intake", "_ledger", "_answered")
 
     def __init__(
         self,

@@ -15,7 +15,6 @@ MESSAGES = 1
 #: The format of ``ledger.sqlite``. This number is the number of migrations that were applied, and
 #: the ledger stores it as ``PRAGMA user_version``.
 LEDGER = 5
-#: The format of a simulation's checkpoint. If an attribute in ``fluffle.simulation.state`` gets
-#: another meaning but keeps its name, increase this number. A simulation whose checkpoint has
-#: another format begins again.
+#: The format of a simulation's checkpoint. New state needs no new number (``fluffle.base.saved``).
+#: State that gets another meaning gets another stored name.
 CHECKPOINT = 1

@@ -18,6 +18,7 @@ from fluffle.aggregator.coordinator.norms import Recent, finite, norms_of
 from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.extras import with_extras
+from fluffle.base.saved import saved
 from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
@@ -98,6 +99,8 @@ class UpdateAdmission:
     """Decides whether an update may count. Checks whether the update follows the run's rules, and
     compares it with recent updates.
     """
+
+    SAVED = saved("residents", "recent")
 
     def __init__(
         self,

@@ -26,6 +26,7 @@ from fluffle.aggregator.strategies.base import (
 from fluffle.aggregator.strategies.extras import step_at
 from fluffle.aggregator.strategies.masked import Masked
 from fluffle.aggregator.triggers.base import Held
+from fluffle.base.saved import saved
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.masking import Member, Words
@@ -39,6 +40,11 @@ class Buffer:
     """The updates since the last version. The buffer owns the strategy's state. Callers must not
     keep a reference to this state, because the buffer changes it.
     """
+
+    SAVED = saved(
+        "model", "closed", "_state", "_waiting", "_recorded", "_fresh", "_unsummed", "_examples",
+        "_clients",
+    )  # fmt: skip
 
     def __init__(
         self, strategy: Strategy, checkpoint: Checkpoint, in_client_order: bool, quorum: int

@@ -111,6 +111,7 @@ from fluffle.aggregator.coordinator.site_means import SiteMeans
 from fluffle.aggregator.coordinator.stopping import Stopping
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
+from fluffle.aggregator.selections.base import Selection
 from fluffle.aggregator.strategies.base import Strategy, asks_of, broadcast_of, listener_of
 from fluffle.aggregator.strategies.extras import (
     is_built_in,
@@ -118,7 +119,9 @@ from fluffle.aggregator.strategies.extras import (
     takes_any_extras,
     uses_time,
 )
+from fluffle.aggregator.triggers.base import Trigger
 from fluffle.aggregator.triggers.registry import make_trigger
+from fluffle.base.saved import saved
 from fluffle.plugins.registry import guarded
 from fluffle.schemas import (
     Assignment,
@@ -150,6 +153,12 @@ Phase = Literal["initialising", "running", "finishing", "done"]
 
 class Coordinator:
     """Makes all decisions of a run, such as which clients train and when a version is made."""
+
+    SAVED = saved(
+        "phase", "version", "updates", "evaluated", "buffer", "turns", "admission", "stopping",
+        "_selector", "_timers", "_failures", "_heard", "_unheard", "_hold_updates", "_closed_by",
+        "_attempt", "_extensions", "_resident_failed", "_ending",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -339,6 +348,10 @@ class Coordinator:
     def plan(self) -> Plan:
         """The plan that workers receive."""
         return self._plan
+
+    def plugins(self) -> tuple[Strategy, Trigger, Selection]:
+        """Returns the objects of the run that a user may have written."""
+        return self._strategy, self._trigger, self._selector.selection
 
     def elapsed_s(self, now: float) -> float:
         """Returns the run's duration so far in seconds, including earlier starts."""

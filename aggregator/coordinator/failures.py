@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from fluffle.base.saved import saved
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment
 from fluffle.schemas.codec import one_line
 
@@ -22,6 +23,11 @@ MAX_FAILURES = 100
 
 class Failures:
     """The failed trainings of pooled clients since the last counted update."""
+
+    SAVED = saved(
+        "in_a_row", "_clients", "_last_client", "_last_reason", "_next_turn", "_failed_on",
+        "_worker_of",
+    )  # fmt: skip
 
     def __init__(self, concurrency: int) -> None:
         self.in_a_row = 0

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.strategies.fold import Sum, blocks, squared_norm
+from fluffle.base.saved import saved
 from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
 from fluffle.schemas.tensors import LIMIT, Array, is_bounded, is_float, spec
@@ -160,6 +161,8 @@ class Recent:
     """The updates of the last versions. They determine the largest norm and the largest number
     of examples that a new update may have.
     """
+
+    SAVED = saved("_versions", "_limits", "_model_length")
 
     def __init__(
         self, table: AdmissionTable, versions: Iterable[Sequence[UpdateRecord]] = ()

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from fluffle.base.saved import saved
 from fluffle.schemas.tables.participation import LONGEST_TURN_S
 
 LEAST_S = 10.0
@@ -35,6 +36,8 @@ class Patience:
     """Uses the durations of recent turns to decide how long the aggregator waits for the answer
     to a turn.
     """
+
+    SAVED = saved("seconds", "_issued", "_took", "_longest")
 
     def __init__(self, said: float | None, in_flight: int) -> None:
         """said: the deadline in the experiment file, in seconds, or None if the file sets no

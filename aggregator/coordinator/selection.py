@@ -11,6 +11,7 @@ from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.mechanisms.noise import uniforms
 from fluffle.aggregator.selections.base import Counted, Moment, Selection, learns
 from fluffle.aggregator.selections.registry import make_selection
+from fluffle.base.saved import saved
 from fluffle.plugins.registry import guarded
 from fluffle.schemas import Experiment, UserError
 
@@ -36,6 +37,8 @@ def sample_cohort(key: bytes, version: int, clients: int, rate: float) -> list[s
 class Selector:
     """Chooses the clients that train next, among all clients that are available and not busy."""
 
+    SAVED = saved("_nobody_until", "_freed")
+
     def __init__(
         self,
         experiment: Experiment,
@@ -51,7 +54,7 @@ class Selector:
         function that returns all clients that are unavailable now, according to ``arrival``.
         Choosing a cohort is faster with this function.
         """
-        self._selection = selection or make_selection(experiment)
+        self.selection = selection or make_selection(experiment)
         self._seed = experiment.experiment.seed
         self._clients = experiment.task.clients
         # A deterministic cohort must not depend on the time.
@@ -60,7 +63,7 @@ class Selector:
         )
         self._arrival = arrival if chooses else None
         self._absent = absent if chooses else None
-        self._admits_all = type(self._selection).admits is Selection.admits
+        self._admits_all = type(self.selection).admits is Selection.admits
         self._duration = duration
         #: The time when the next client becomes available. Before this time, nobody can be chosen.
         self._nobody_until = -NEVER
@@ -77,21 +80,21 @@ class Selector:
     @property
     def learns(self) -> bool:
         """Whether the selection learns from the updates of each version."""
-        return learns(self._selection)
+        return learns(self.selection)
 
     def observe(self, version: int, folds: Iterable[UpdateRecord]) -> None:
         """Pass the updates of a new version to the selection."""
         self._nobody_until = -NEVER
         if self.learns:
             counted = [self._counted(version, fold) for fold in folds if fold.turn > 0]
-            self._guarded(lambda: self._selection.observe(version, counted))
+            self._guarded(lambda: self.selection.observe(version, counted))
 
     def admits(self, client: str, version: int, in_buffer: set[str]) -> bool:
         """Returns whether the selection allows an update of this client to count in this
         version.
         """
         return self._admits_all or self._guarded(
-            lambda: self._selection.admits(client, version, in_buffer)
+            lambda: self.selection.admits(client, version, in_buffer)
         )
 
     def choose(
@@ -125,7 +128,7 @@ class Selector:
             )
 
         moment = Moment(self._seed, turn, version, self._clients, together, may, in_buffer)
-        chosen = list(self._guarded(lambda: self._selection.choose(moment, size)))
+        chosen = list(self._guarded(lambda: self.selection.choose(moment, size)))
         self._check(chosen, size, may)
         chosen = [str(client) for client in chosen]  # a checkpoint cannot store NumPy's strings
         if len(chosen) < size and self._arrival is not None:
@@ -168,14 +171,14 @@ class Selector:
         )
 
     def _guarded(self, action: Callable[[], T]) -> T:
-        return guarded("selection", self._selection, action)
+        return guarded("selection", self.selection, action)
 
     def _check(self, chosen: Sequence[str], size: int, may: Callable[[str], bool]) -> None:
         """Check that the selection has chosen only allowed clients. Raises: UserError."""
         known = len(set(chosen)) == len(chosen) <= size
         if not known or not all(isinstance(c, str) and c.isdecimal() and may(c) for c in chosen):
             raise UserError(
-                f"The selection {type(self._selection).__name__} chose {chosen[:5]}. A selection "
+                f"The selection {type(self.selection).__name__} chose {chosen[:5]}. A selection "
                 f"must choose at most {size} clients, all different, from moment.candidates."
             )
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from fluffle.aggregator.strategies.scores import decisive, score_of
+from fluffle.base.saved import saved
 from fluffle.schemas import Evaluation
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.site_metrics import is_mean
@@ -24,6 +25,8 @@ class Stopping:
     """Decides whether an evaluation ends the run. The object receives evaluations in the order of
     their arrival.
     """
+
+    SAVED = saved("yardstick", "_newest", "_best", "_waited")
 
     def __init__(
         self,

@@ -7,6 +7,7 @@ that is due could look as if it were not due. A virtual clock would then call th
 
 from __future__ import annotations
 
+from fluffle.base.saved import saved
 from fluffle.schemas import Experiment
 
 #: The first number is the time for which a finished run waits for its last evaluation. The second
@@ -22,6 +23,8 @@ class Timers:
     """Knows the times of a run's deadlines. before_s: the duration of the run before this
     aggregator started.
     """
+
+    SAVED = saved("deadline", "_before_s", "_started_at", "_held_since", "_waits_until")
 
     def __init__(self, experiment: Experiment, before_s: float) -> None:
         self._experiment = experiment

@@ -30,6 +30,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 
 from fluffle.aggregator.coordinator.patience import Patience
 from fluffle.aggregator.coordinator.selection import NEVER, Selector, sample_cohort
+from fluffle.base.saved import saved
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
 
@@ -46,6 +47,11 @@ class _InAny:
 
 class Turns:
     """The turns that were issued and have no answer yet, in the order of their issue."""
+
+    SAVED = saved(
+        "next", "first", "open", "left_out", "patience", "_busy", "_again", "_cohort", "_states",
+        "_in_buffer", "_sampled", "_waits", "_sites_left_out", "waiting", "unfinished",
+    )  # fmt: skip
 
     def __init__(
         self,

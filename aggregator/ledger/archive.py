@@ -17,6 +17,7 @@ from typing import BinaryIO, NamedTuple
 
 from fluffle.aggregator.ledger.disk import writing
 from fluffle.base.durable import sync, sync_folder
+from fluffle.base.saved import saved
 from fluffle.base.sizes import MIB
 from fluffle.schemas.codec import Buffer
 
@@ -39,6 +40,8 @@ class Archive:
     """Stores complete updates in files, so that versions can be recomputed later. Each leader
     writes its own files. Raises: UserError if the disk is full.
     """
+
+    SAVED = saved("_places")
 
     def __init__(self, folder: Path, epoch: int, durable: bool = True) -> None:
         self._folder = folder / UPDATES

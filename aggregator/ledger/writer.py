@@ -29,6 +29,7 @@ from fluffle.aggregator.ledger.site_results import delete_means, insert_result, 
 from fluffle.aggregator.ledger.weights import StaleLeader, Store, begun
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.extras import is_built_in
+from fluffle.base.saved import saved
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, encode, tensors_sha256
 from fluffle.schemas.codec import Buffer
 from fluffle.schemas.site_metrics import EVALUATOR, yardstick_of
@@ -49,6 +50,8 @@ MAX_EVALUATORS = 8
 
 class Ledger(RunEntry):
     """The ledger of one run. Not thread-safe: only the aggregator's own thread uses it."""
+
+    SAVED = saved("_archive", "_failures")
 
     def __init__(
         self,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import closing, suppress
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +12,9 @@ import pytest
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.verify import verify
-from fluffle.simulation.state import SAVED
+from fluffle.base.saved import saved
+from fluffle.simulation.state import PARTS, RECORDS, layout, put_back, state_of
+from fluffle.simulation.values import names_of
 from tests.simulation.stopping import Crash, experiment, record, start
 
 #: For each class, the attributes that no checkpoint needs: they follow from the experiment or the
@@ -39,13 +43,16 @@ NOT_SAVED = {
     "Turns": "_cohort_mode _concurrency _experiment _once _run _sampling_key _selector",
     "Patience": "_most _said",
     # A selection observes the ledger's versions again.
-    "Selector": "_absent _admits_all _arrival _clients _duration _seed _selection",
+    "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
     "UpdateAdmission": "rules _any_extras _measures",
     "Recent": "_table",
     "Stopping": "_table",
     "Timers": "hold_s _experiment",
     "Failures": "_tries",
 }
+
+#: The names in the checkpoints of all releases. A release adds its ``layout()``.
+RELEASED = json.loads(Path(__file__).with_name("stored_names.json").read_text())
 
 COHORTS = {"mode": "cohort", "concurrency": None, "sampling_rate": 0.3}
 PRIVATE = {"clip_norm": 1.0, "noise_multiplier": 0.3}
@@ -114,19 +121,51 @@ def test_a_run_that_stops_and_crashes_everywhere_is_the_run_that_never_did(
         assert verify(ledger) == []
 
 
+def saved_attributes(part: Any) -> list[str]:
+    return [name for name in getattr(part, "SAVED", {}).values() if name]
+
+
 def test_every_attribute_is_saved_or_known_to_need_no_saving(here: Path) -> None:
     run = start(experiment(aggregation={"keep_updates": True}), here / "run", events=30)
     assert run.run() == "stopped"
     assert run.service.leader is not None
     objects = [run, *run._parts(run.service.leader).values()]
     for one in objects:
-        saved = SAVED.get(type(one), ())
-        objects += [part for name in saved if type(part := getattr(one, name)) in SAVED]
-    assert {type(one) for one in objects} >= SAVED.keys()
+        values = [getattr(one, name) for name in saved_attributes(one)]
+        objects += [value for value in values if type(value) in PARTS.values()]
+    assert {type(one) for one in objects} >= set(PARTS.values())
     forgotten = {
         f"{type(one).__name__}.{name}"
         for one in objects
         for name in vars(one)
-        if name not in (*SAVED.get(type(one), ()), *NOT_SAVED[type(one).__name__].split())
+        if name not in (*saved_attributes(one), *NOT_SAVED[type(one).__name__].split())
     }
     assert not forgotten, "if it changes during a run, add it to SAVED; otherwise to NOT_SAVED"
+
+
+def test_stored_names_stay() -> None:
+    now = layout()
+    lost = {f"{kind}.{name}" for kind in RELEASED for name in RELEASED[kind]}
+    lost -= {f"{kind}.{name}" for kind in now for name in now[kind]}
+    assert not lost, "users' checkpoints have these names: see fluffle.base.saved"
+
+
+@pytest.mark.parametrize("kind", sorted(RECORDS.keys() & RELEASED.keys()))
+def test_new_fields_of_records_have_defaults(kind: str) -> None:
+    record = RECORDS[kind]
+    fields = signature(record).parameters
+    required = {name for name, field in fields.items() if field.default is field.empty}
+    assert required <= {names_of(record)[name] for name in RELEASED[kind]}
+
+
+def test_a_part_reads_the_state_of_an_earlier_release() -> None:
+    class Later:
+        SAVED = saved("kept", "added", _old="renamed", removed=None)
+
+        def __init__(self) -> None:
+            self.kept = self.added = self.renamed = 0
+
+    part = Later()
+    put_back(part, {"kept": 1, "_old": 2, "removed": 3})
+    assert vars(part) == {"kept": 1, "added": 0, "renamed": 2}
+    assert state_of(part) == {"kept": 1, "added": 0, "_old": 2}

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 
 from fluffle.base.errors import contained, describe
+from fluffle.base.saved import saved
 from fluffle.base.tracebacks import show_once
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
@@ -31,6 +32,8 @@ class Cadence:
     If the last version was measured only on validation examples, it is evaluated again on test
     examples.
     """
+
+    SAVED = saved("_run_id", "_version", "_has_test", "_updates")
 
     def __init__(self) -> None:
         self._run_id = ""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
+from fluffle.base.saved import saved
 from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices import DeviceOutcome, Devices, attack_of
@@ -21,6 +22,8 @@ class SimulatedDevices:
     """Simulates the client's device during a turn, as the plan of the model describes it. Each
     thread needs its own object.
     """
+
+    SAVED = saved("_lost", "_lost_for")
 
     def __init__(self) -> None:
         self._devices = PerPlan(Devices)

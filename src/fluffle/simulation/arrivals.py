@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fluffle.base.saved import saved
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices.availability import next_start
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
 class Arrivals:
     """Knows when each client's device is available and free."""
+
+    SAVED = saved("_away")
 
     def __init__(self, experiment: Experiment) -> None:
         devices = (experiment.devices or DevicesTable()).with_preset

@@ -33,7 +33,7 @@ from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import DecodeError, Experiment, UserError, formats
 from fluffle.schemas.codec import packed, unpack
 from fluffle.simulation.events import EVENTS
-from fluffle.simulation.state import RECORDS, layout
+from fluffle.simulation.state import RECORDS, knows, layout
 from fluffle.simulation.values import read_value, write_value
 from fluffle.worker.services.client_state import STATES, ClientStates
 
@@ -42,6 +42,7 @@ _NEW = "new"
 _STATE = "state.zip"
 _ABOUT = "about.json"
 _CLIENTS = "clients/"
+_OTHER_RELEASE = "another release of Fluffle wrote its checkpoint"
 #: What reading a damaged archive can raise. RuntimeError: a flag says that an entry is encrypted.
 _DAMAGE = (BadZipFile, DecodeError, EOFError, KeyError, OSError, RuntimeError, ValueError)
 
@@ -141,9 +142,11 @@ class Checkpoint:
             document = json.loads(archive.read(_ABOUT))
         if not isinstance(document, dict):
             raise ValueError(f"{_ABOUT} has no keys")
-        if (document.get("format"), document.get("layout")) != (formats.CHECKPOINT, layout()):
-            raise Unusable("another release of Fluffle wrote its checkpoint")
+        if document.get("format") != formats.CHECKPOINT:
+            raise Unusable(_OTHER_RELEASE)
         stored = _Document.model_validate(document)
+        if not knows(stored.layout):
+            raise Unusable(_OTHER_RELEASE)
         self.about = stored.about
         self.experiment = Experiment.stored(stored.about.experiment)
         self._sizes = stored.sizes

@@ -23,6 +23,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from fluffle.base.errors import contained
+from fluffle.base.saved import saved
 from fluffle.executors.errors import Broken
 from fluffle.schemas import (
     Assignment,
@@ -111,6 +112,8 @@ class Running:
 
 class Clients:
     """Simulates all clients of a run under the virtual clock."""
+
+    SAVED = saved("model", "_free_at", "_training", "_devices")
 
     def __init__(
         self,

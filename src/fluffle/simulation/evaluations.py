@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from fluffle.base.saved import saved
 from fluffle.schemas import Evaluation, GlobalModel, Message
 from fluffle.simulation.events import EventLog, Events
 from fluffle.simulation.jobs import WORKER, EvaluationJob
@@ -29,6 +30,8 @@ class DueEvaluation:
 
 class Evaluations:
     """Lets the pool measure the versions that are due, and sends the results to the aggregator."""
+
+    SAVED = saved("_cadence")
 
     def __init__(
         self,

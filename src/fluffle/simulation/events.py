@@ -10,6 +10,8 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
+from fluffle.base.saved import saved
+
 #: The log of events, in the run folder.
 EVENTS = "events.jsonl"
 #: The largest number of events that wait to be written.
@@ -28,6 +30,8 @@ def _text(value: Any) -> str:
 
 class Clock:
     """The virtual clock of a run, which counts seconds since the start."""
+
+    SAVED = saved("now")
 
     def __init__(self) -> None:
         self.now = 0.0

@@ -30,14 +30,15 @@ class OwnState:
     def __init__(self, coordinator: Coordinator, code: Path) -> None:
         """Call this before the run works. code: the folder of the user's files."""
         experiment = coordinator.experiment
+        strategy, trigger, selection = coordinator.plugins()
         #: Each object, and a function that makes a new one.
         self._watched: list[tuple[Any, Callable[[], Any]]] = [
-            (coordinator._trigger, partial(make_trigger, experiment, code))
+            (trigger, partial(make_trigger, experiment, code))
         ]
-        if not learns(selection := coordinator._selector._selection):
+        if not learns(selection):
             self._watched.append((selection, partial(make_selection, experiment, code)))
-        if (strategy := _users_own(coordinator._strategy)) is not None:
-            self._watched.append((strategy, lambda: _users_own(make_strategy(experiment, code))))
+        if (own := _users_own(strategy)) is not None:
+            self._watched.append((own, lambda: _users_own(make_strategy(experiment, code))))
         self._of_classes = [_hashes(_of_class(type(used))) for used, _ in self._watched]
 
     def changed_attribute(self) -> str | None:

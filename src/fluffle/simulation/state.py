@@ -1,11 +1,11 @@
-"""Lists what a checkpoint stores of a simulation, and takes these values from its objects.
+"""Takes the state of a simulation from its objects, and puts it back.
 
 A run that continues first makes its objects from the experiment and the ledger, like any run. Then
-the attributes in ``SAVED`` get their stored values. All other attributes must follow from the
-experiment and the ledger, or must have no effect on results.
+the attributes that a class names in its ``SAVED`` get their stored values. All other attributes
+must follow from the experiment and the ledger, or must have no effect on results.
 
-If you add an attribute to one of these classes, ``tests/simulation/test_state.py`` fails until you
-have listed it, here or there.
+Users' checkpoints contain the keys of ``PARTS`` and ``RECORDS``, so a key stays if its class gets
+another name.
 """
 
 from __future__ import annotations
@@ -34,74 +34,83 @@ from fluffle.simulation.clients import Clients, InFlight
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import Clock
 from fluffle.simulation.jobs import TurnStart
-from fluffle.simulation.values import fields_of
+from fluffle.simulation.values import names_of
 from fluffle.worker.devices.devices import DeviceOutcome, Hardware
 from fluffle.worker.services.evaluator import Cadence
 from fluffle.worker.services.simulated import SimulatedDevices
 from fluffle.worker.services.turn import TooOld
 
-#: The stored attributes of each class. Each is a plain value, or an object of another class here.
-SAVED: Mapping[type, tuple[str, ...]] = {
-    Clock: ("now",),
-    Arrivals: ("_away",),
-    Clients: ("model", "_free_at", "_training", "_devices"),
-    SimulatedDevices: ("_lost", "_lost_for"),
-    Evaluations: ("_cadence",),
-    Cadence: ("_run_id", "_version", "_has_test", "_updates"),
-    Leader: ("coordinator", "_intake", "_ledger", "_answered"),
-    Intake: ("unacked",),
-    Ledger: ("_archive", "_failures"),
-    Archive: ("_places",),
-    Coordinator: (
-        *("phase", "version", "updates", "evaluated", "buffer", "turns", "admission", "stopping"),
-        *("_selector", "_timers", "_failures", "_heard", "_unheard", "_hold_updates"),
-        *("_closed_by", "_attempt", "_extensions", "_resident_failed", "_ending"),
-    ),
-    Buffer: (
-        *("model", "closed", "_state", "_waiting", "_recorded", "_fresh", "_unsummed"),
-        *("_examples", "_clients"),
-    ),
-    Turns: (
-        *("next", "first", "open", "left_out", "patience", "_busy", "_again", "_cohort"),
-        *("_states", "_in_buffer", "_sampled", "_waits", "_sites_left_out"),
-        *("waiting", "unfinished"),
-    ),
-    Patience: ("seconds", "_issued", "_took", "_longest"),
-    Selector: ("_nobody_until", "_freed"),
-    UpdateAdmission: ("residents", "recent"),
-    Recent: ("_versions", "_limits", "_model_length"),
-    Stopping: ("yardstick", "_newest", "_best", "_waited"),
-    Timers: ("deadline", "_before_s", "_started_at", "_held_since", "_waits_until"),
-    Failures: (
-        *("in_a_row", "_clients", "_last_client", "_last_reason", "_next_turn", "_failed_on"),
-        "_worker_of",
-    ),
+#: The classes whose objects a run makes itself. Each stored attribute is a plain value, or a part.
+PARTS: Mapping[str, type] = {
+    "Clock": Clock,
+    "Arrivals": Arrivals,
+    "Clients": Clients,
+    "SimulatedDevices": SimulatedDevices,
+    "Evaluations": Evaluations,
+    "Cadence": Cadence,
+    "Leader": Leader,
+    "Intake": Intake,
+    "Ledger": Ledger,
+    "Archive": Archive,
+    "Coordinator": Coordinator,
+    "Buffer": Buffer,
+    "Turns": Turns,
+    "Patience": Patience,
+    "Selector": Selector,
+    "UpdateAdmission": UpdateAdmission,
+    "Recent": Recent,
+    "Stopping": Stopping,
+    "Timers": Timers,
+    "Failures": Failures,
 }
 
-#: The classes whose objects are plain values. They are stored with all their fields.
-RECORDS = (
-    *(GlobalModel, Assignment, ClientUpdate, ClientFailed, Evaluation, UpdateRecord, Place),
-    *(InFlight, TurnStart, DeviceOutcome, Hardware, TooOld, DueEvaluation),
-)
+#: The classes whose objects are plain values. A new field needs a default.
+RECORDS: Mapping[str, type] = {
+    "GlobalModel": GlobalModel,
+    "Assignment": Assignment,
+    "ClientUpdate": ClientUpdate,
+    "ClientFailed": ClientFailed,
+    "Evaluation": Evaluation,
+    "UpdateRecord": UpdateRecord,
+    "Place": Place,
+    "InFlight": InFlight,
+    "TurnStart": TurnStart,
+    "DeviceOutcome": DeviceOutcome,
+    "Hardware": Hardware,
+    "TooOld": TooOld,
+    "DueEvaluation": DueEvaluation,
+}
 
 
 def layout() -> dict[str, list[str]]:
-    """Returns the names of all that is stored. A release reads only checkpoints with its layout."""
-    attributes = {kind.__name__: sorted(names) for kind, names in SAVED.items()}
-    return attributes | {record.__name__: sorted(fields_of(record)) for record in RECORDS}
+    """Returns all stored names that this release knows, by class."""
+    return {name: sorted(names_of(kind)) for name, kind in {**PARTS, **RECORDS}.items()}
+
+
+def knows(stored: Mapping[str, list[str]]) -> bool:
+    """Returns whether this release knows all names in the layout of a checkpoint."""
+    known = layout()
+    return all(set(names) <= set(known.get(kind, ())) for kind, names in stored.items())
 
 
 def state_of(part: Any) -> dict[str, Any]:
-    """Returns the stored attributes of an object whose class is in ``SAVED``. Copies nothing."""
-    values = {name: getattr(part, name) for name in SAVED[type(part)]}
-    return {name: state_of(v) if type(v) in SAVED else v for name, v in values.items()}
+    """Returns the values of a part by their stored names. Copies nothing."""
+    values = {name: getattr(part, attribute) for name, attribute in part.SAVED.items() if attribute}
+    return {name: state_of(value) if _is_part(value) else value for name, value in values.items()}
 
 
 def put_back(part: Any, state: Mapping[str, Any]) -> None:
-    """Give an object the attributes that ``state_of`` has returned for its predecessor."""
-    for name in SAVED[type(part)]:
-        present = getattr(part, name)
-        if type(present) in SAVED:
-            put_back(present, state[name])
+    """Give a part the values that ``state_of`` has returned for its predecessor."""
+    for name, value in state.items():
+        attribute = part.SAVED[name]
+        if attribute is None:
+            continue
+        present = getattr(part, attribute)
+        if _is_part(present):
+            put_back(present, value)
         else:
-            setattr(part, name, state[name])
+            setattr(part, attribute, value)
+
+
+def _is_part(value: Any) -> bool:
+    return type(value) in PARTS.values()

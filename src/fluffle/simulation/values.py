@@ -13,14 +13,15 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections import Counter, deque
-from collections.abc import Collection, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
 from zipfile import ZipFile
 
 import numpy as np
 from pydantic import BaseModel
 
 from fluffle.base.errors import UserError, describe
+from fluffle.base.saved import Saved, saved
 from fluffle.schemas.tensors import DTYPES, Array, dtype_name, raw
 
 _VALUES = "values.json"
@@ -32,23 +33,25 @@ class NotPlain(TypeError):
     """A value is not data, or its class is not among the known records."""
 
 
-def fields_of(record: type[Any]) -> list[str]:
-    """Returns the fields that are stored for a pydantic model, a dataclass or a named tuple. Those
-    fields of a dataclass that have ``init=False`` are not stored.
+def names_of(kind: type[Any]) -> Saved:
+    """Returns the stored names of a class. Without ``SAVED``, these are the fields of a pydantic
+    model, a named tuple or a dataclass, except those with ``init=False``.
     """
-    if issubclass(record, BaseModel):
-        return list(record.model_fields)
-    if dataclasses.is_dataclass(record):
-        return [field.name for field in dataclasses.fields(record) if field.init]
-    return list(record._fields)
+    if hasattr(kind, "SAVED"):
+        return cast(Saved, kind.SAVED)
+    if issubclass(kind, BaseModel):
+        return saved(*kind.model_fields)
+    if dataclasses.is_dataclass(kind):
+        return saved(*(field.name for field in dataclasses.fields(kind) if field.init))
+    return saved(*kind._fields)
 
 
 def write_value(
-    archive: ZipFile, value: Any, records: Collection[type], constants: Sequence[Any] = ()
+    archive: ZipFile, value: Any, records: Mapping[str, type], constants: Sequence[Any] = ()
 ) -> None:
     """Write a value into the archive. Raises: NotPlain, OSError.
 
-    records: the classes whose objects the value may contain.
+    records: the classes whose objects the value may contain, by their stored names.
     constants: objects that are not stored, because the reader brings its own.
     """
     writer = _Writer(archive, records, constants)
@@ -56,7 +59,7 @@ def write_value(
     archive.writestr(_VALUES, json.dumps({"root": root, "shared": writer.shared}))
 
 
-def read_value(archive: ZipFile, records: Collection[type], constants: Sequence[Any] = ()) -> Any:
+def read_value(archive: ZipFile, records: Mapping[str, type], constants: Sequence[Any] = ()) -> Any:
     """Returns the value that ``write_value`` has written. Raises: ValueError, OSError."""
     try:
         document = json.loads(archive.read(_VALUES))
@@ -70,10 +73,10 @@ def read_value(archive: ZipFile, records: Collection[type], constants: Sequence[
 
 class _Writer:
     def __init__(
-        self, archive: ZipFile, records: Collection[type], constants: Sequence[Any]
+        self, archive: ZipFile, records: Mapping[str, type], constants: Sequence[Any]
     ) -> None:
         self._archive = archive
-        self._fields = {record: fields_of(record) for record in records}
+        self._records = {kind: (name, names_of(kind)) for name, kind in records.items()}
         self._constants = constants
         #: The encoded arrays and records. An entry refers only to earlier entries.
         self.shared: list[Any] = []
@@ -84,7 +87,7 @@ class _Writer:
         kind = type(value)
         if kind in _PLAIN:
             return value
-        if kind in self._fields or isinstance(value, np.ndarray):
+        if kind in self._records or isinstance(value, np.ndarray):
             return ["shared", self._number(value)]
         if kind in (list, tuple, set):
             return [kind.__name__, *map(self.encoded, value)]
@@ -110,8 +113,9 @@ class _Writer:
         return self._numbers[id(value)][0]
 
     def _record(self, record: Any) -> list[Any]:
-        fields = {name: self.encoded(getattr(record, name)) for name in self._fields[type(record)]}
-        return [type(record).__name__, fields]
+        kind, names = self._records[type(record)]
+        values = {name: getattr(record, field) for name, field in names.items() if field}
+        return [kind, {name: self.encoded(value) for name, value in values.items()}]
 
     def _array(self, array: Array) -> list[Any]:
         dtype = dtype_name(array)
@@ -126,10 +130,10 @@ class _Writer:
 
 class _Reader:
     def __init__(
-        self, archive: ZipFile, records: Collection[type], constants: Sequence[Any]
+        self, archive: ZipFile, records: Mapping[str, type], constants: Sequence[Any]
     ) -> None:
         self._archive = archive
-        self._records = {record.__name__: record for record in records}
+        self._records = {name: (kind, names_of(kind)) for name, kind in records.items()}
         self._constants = constants
         self._shared: list[Any] = []
 
@@ -157,9 +161,9 @@ class _Reader:
                 return self._constants[number]
         raise ValueError("a value has an unknown kind")
 
-    def _record(self, name: str, fields: dict[str, Any]) -> Any:
-        record = self._records[name]
-        values = {field: self.decoded(fields[field]) for field in fields_of(record)}
+    def _record(self, kind: str, stored: dict[str, Any]) -> Any:
+        record, names = self._records[kind]
+        values = {field: self.decoded(stored[name]) for name in stored if (field := names[name])}
         # The values were valid when the record was made.
         make = record.model_construct if issubclass(record, BaseModel) else record
         return make(**values)
