@@ -21,7 +21,7 @@ from fluffle.plugins import user_code
 from fluffle.runner.placement import Placement
 from fluffle.runner.services import run_here
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.checks.dry_run import check
+from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_slot_trainer, make_trainer
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.training.interface import Job

@@ -36,21 +36,23 @@ def device_in_use() -> str | None:
 
 
 def use_device(engine: Engine | None) -> None:
-    """Find the device on which this engine trains. Imports the engine. None: a task trains with its
-    own code.
+    """Find the device on which this engine trains. Imports the engine. None: no engine is known.
 
     Raises: UserError if a GPU is required, and there is none.
     """
     global _device
-    if engine is None and requires_gpu() and not cards().visible:
+    if engine is not None and engine.chooses_device:
+        _device = _device_of(engine)
+        return
+    if requires_gpu() and not cards().visible:
         raise _no_gpu(_why_no_card())
-    _device = None if engine is None else _device_of(engine)
+    _device = None
 
 
-def say_device(engine: Engine | None) -> None:
-    """Log the device of a service that starts. engine: as for ``use_device``. Raises: UserError."""
-    if engine is None:
-        use_device(None)
+def say_device(engine: Engine) -> None:
+    """Log the device of a service that starts. Raises: UserError."""
+    if not engine.chooses_device:
+        use_device(engine)
         _log.info("The task's own code chooses the device on which it trains.")
     elif requires_gpu() or "keras" in sys.modules or not engine.uses_keras:
         use_device(engine)

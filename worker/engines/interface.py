@@ -10,15 +10,20 @@ import importlib.util
 import os
 import threading
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, ClassVar
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import DEFAULT_ENGINE, ENGINES_WITH_LANES
+from fluffle.worker.training.interface import InitialWeights, LocalTrainer
 
 if TYPE_CHECKING:
-    from fluffle.schemas import Experiment, Plan
+    import numpy as np
+    from numpy.typing import NDArray
+
+    from fluffle.schemas import Experiment, Plan, Tensors
     from fluffle.worker.tasks.task import Task
-    from fluffle.worker.training.interface import LocalTrainer
 
 #: The environment variable that names the engine. Processes need this variable if they start before
 #: they know their run.
@@ -28,9 +33,14 @@ ENGINE = "FLUFFLE_ENGINE"
 #: wait.
 IMPORTING = threading.Lock()
 
+#: Why a task whose examples Fluffle does not hold cannot train a number of steps.
+STEPS_NEED_EXAMPLES = (
+    "training.steps needs a Keras model with examples in memory. Set training.epochs instead."
+)
+
 
 class Engine(ABC):
-    """Makes trainers with one framework."""
+    """Makes trainers with one framework, and builds, saves and reads its models."""
 
     #: The value of ``training.engine``, and the name of the framework's package.
     name: ClassVar[str]
@@ -40,10 +50,12 @@ class Engine(ABC):
     extra: ClassVar[str]
     #: How many unused trainers a sweep keeps for its next run.
     idle_trainers: ClassVar[int]
-    #: Whether a run with this engine may have an ``ArrayTask``, which trains with its own code.
-    trains_array_tasks: ClassVar[bool] = False
+    #: The ending of the files that ``save`` writes.
+    suffix: ClassVar[str]
+    #: Whether the engine chooses the device. If not, the task's own code chooses it.
+    chooses_device: ClassVar[bool] = True
     #: Whether the engine is a backend of Keras. A process can use only one such engine.
-    uses_keras: ClassVar[bool] = True
+    uses_keras: ClassVar[bool] = False
     #: Whether a process can train only one client at a time. Several slots then train in
     #: processes instead of threads.
     needs_own_process: ClassVar[bool] = False
@@ -57,6 +69,9 @@ class Engine(ABC):
 
     def configure(self) -> None:  # noqa: B027 an engine may need no settings
         """Prepare this process, before it imports the engine."""
+
+    def check_installed(self) -> None:  # noqa: B027 ``check_process`` may be enough
+        """Check that the framework is there, before a task is loaded. Raises: UserError."""
 
     def check_process(self) -> None:
         """Check that this process was set up for this engine. Raises: UserError."""
@@ -89,6 +104,9 @@ class Engine(ABC):
         although ``check`` has passed.
         """
 
+    def begin_run(self, task: Task, plan: Plan) -> None:  # noqa: B027 trainers have the plan
+        """Give the task the settings of a new run, before this process reads its examples."""
+
     @abstractmethod
     def make_trainer(self, plan: Plan) -> LocalTrainer:
         """Returns a trainer for this plan. Raises: UserError."""
@@ -100,3 +118,39 @@ class Engine(ABC):
     def make_slot_trainer(self, plan: Plan) -> LocalTrainer:
         """Returns a trainer for one of the slots of a worker."""
         return self.make_tried_trainer(plan)
+
+    @abstractmethod
+    def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> Any:
+        """Returns the task's model with the weights of a version, ready for predictions.
+
+        state: the state of a client, for this client's own model. Raises: UserError.
+        """
+
+    def model_for_folder(self, plan: Plan, weights: Tensors) -> Any:
+        """Returns the model as a run's folder stores it. Raises: UserError."""
+        return self.model(plan, weights)
+
+    @abstractmethod
+    def save(self, model: Any, plan: Plan, path: Path) -> None:
+        """Write a model to a file that ends in ``suffix``. Raises: UserError, OSError."""
+
+    def confusion(self, model: Any, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
+        """Returns the confusion matrix of a model that has these weights, or None."""
+        return None
+
+    def architecture(self, plan: Plan) -> str | None:
+        """Returns a text from which the model can be built without the task's code, or None."""
+        return None
+
+    @abstractmethod
+    def initial(self, plan: Plan, path: Path) -> InitialWeights:
+        """Returns version 0 from a framework's file. Raises: UserError."""
+
+    def initial_of_arrays(self, plan: Plan, arrays: Mapping[str, Any]) -> InitialWeights:
+        """Returns version 0 from arrays that may have the framework's names. Raises: UserError."""
+        return InitialWeights(dict(arrays), [])
+
+
+def of_other_framework(plan: Plan, path: Path, needs: str) -> UserError:
+    """Returns the error for a file that ``Engine.initial`` cannot read."""
+    return UserError(f"{path} is for another framework. {plan.task.name} needs {needs}.")

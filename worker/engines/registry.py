@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tables.training import TrainingTable
+from fluffle.worker.engines.arrays.engine import ArrayEngine
 from fluffle.worker.engines.hardware import use_device
 from fluffle.worker.engines.interface import Engine
 from fluffle.worker.engines.jax.engine import JaxEngine
@@ -16,11 +17,13 @@ from fluffle.worker.engines.tensorflow.engine import TensorFlowEngine
 from fluffle.worker.engines.torch.engine import TorchEngine
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.interface import LocalTrainer
 
 DEFAULT: Engine = TensorFlowEngine()
 TORCH = TorchEngine()
+_ARRAYS = ArrayEngine()
 ENGINES = {engine.name: engine for engine in (DEFAULT, JaxEngine(), TORCH)}
 
 
@@ -29,18 +32,30 @@ def engine_of(training: TrainingTable) -> Engine:
     return ENGINES.get(training.engine or DEFAULT.name, DEFAULT)
 
 
+def engine_of_class(kind: type[Task]) -> Engine | None:
+    """Returns the engine of this kind of task. None for Keras's models: the plan chooses it."""
+    if issubclass(kind, TorchTask):
+        return TORCH
+    return _ARRAYS if issubclass(kind, ArrayTask) else None
+
+
 def engine_for(plan: Plan) -> Engine:
-    """Returns the engine that trains the plan's task. A ``TorchTask`` needs no key for it. Loads
-    the task. Raises: UserError if the plan names an engine for another kind of task.
+    """Returns the engine that trains the plan's task. A ``TorchTask`` or an ``ArrayTask`` needs no
+    key for it. Loads the task.
+
+    Raises: UserError if the plan names an engine for another kind of task.
     """
     named = plan.training.engine
-    is_torch = isinstance(load_task(plan), TorchTask)
+    own = engine_of_class(type(load_task(plan)))
+    is_torch = own is TORCH
     if named in ENGINES and is_torch != (named == TORCH.name):
         kind = "a TorchTask, which trains on PyTorch" if is_torch else "not a TorchTask"
         raise UserError(
             f"training.engine = {named!r}, but {plan.task.name} is {kind}. Remove training.engine."
         )
-    return TORCH if is_torch else engine_of(plan.training)
+    chosen = engine_of(plan.training)
+    # If the plan names JAX for an ArrayTask, this engine says why it cannot train it.
+    return own if own is not None and chosen is DEFAULT else chosen
 
 
 def make_trainer(plan: Plan) -> LocalTrainer:
@@ -63,5 +78,5 @@ def make_slot_trainer(plan: Plan) -> LocalTrainer:
 def _engine_in_use(plan: Plan) -> Engine:
     engine = engine_for(plan)
     engine.check_process()
-    use_device(None if isinstance(load_task(plan), ArrayTask) else engine)
+    use_device(engine)
     return engine

@@ -25,14 +25,12 @@ from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.worker.data import readings
-from fluffle.worker.engines.arrays.trainer import begin_run
 from fluffle.worker.engines.hardware import REQUIRE_GPU, take_card
 from fluffle.worker.engines.registry import ENGINES, engine_for
 from fluffle.worker.engines.runtime import configure, engine_in_use
 from fluffle.worker.services.client_state import state_folder
 from fluffle.worker.services.job_slot import breakpoints_noted
 from fluffle.worker.tasks import registry
-from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.description import describe as describe_data
 from fluffle.worker.tasks.pickling import reducer_for
 from fluffle.worker.tasks.task import examples_of
@@ -164,8 +162,7 @@ def _load_task(plan: Plan, description: DataDescription) -> None:
     # The run's process has already said what there is to say about the data.
     with silenced(logging.getLogger("fluffle")), breakpoints_noted():
         task = registry.load_task(plan)
-        if isinstance(task, ArrayTask):
-            begin_run(task, plan.training)
+        engine_for(plan).begin_run(task, plan)
         for part in description.parts:
             registry.trying(task, partial(examples_of, task, part.removesuffix("()")))
         here = describe_data(task, description).parts

@@ -17,22 +17,17 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from fluffle.base.durable import make_folders, replace_file, sync
 from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
-from fluffle.schemas.tensors import dtype_name, model_groups
+from fluffle.schemas.tensors import model_groups
 from fluffle.worker.data.declared import names_of
-from fluffle.worker.engines.registry import TORCH
+from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.site.contribution import Contribution, shown
 from fluffle.worker.site.held_out import HeldOut
-from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.named_arrays import own_arrays
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.tasks.torch.task import TorchTask
 
 #: The folder for the models of all runs, in a site's folder.
 MODELS = "models"
@@ -76,7 +71,7 @@ class KeptModel:
         with trying_to(f"write the model to {self.folder}"):
             make_folders(self.folder)
             (self.folder / _REPORT).unlink(missing_ok=True)
-            file = trying(task, lambda: self._write(task, state))
+            file = trying(task, lambda: self._write(state))
             with file.open("rb") as written:
                 sync(written.fileno())
             facts = self._facts(file, task, measured)
@@ -103,31 +98,14 @@ class KeptModel:
             "metrics": {name: value if math.isfinite(value) else None for name, value in metrics},
         }
 
-    def _write(self, task: Task, state: Tensors | None) -> Path:
-        if isinstance(task, ArrayTask):
-            return self._write_arrays()
+    def _write(self, state: Tensors | None) -> Path:
         plan = self._model.plan
         has_own_layers = plan.weights is not None and plan.weights.keep is not None
         is_personal = has_own_layers or plan.training.algorithm == "ditto"
         personal = state if is_personal and state else None
-        if isinstance(task, TorchTask):
-            file = self.folder / "model.safetensors"
-            TORCH.save(TORCH.model(plan, self._weights, personal), file)
-            return file
-        from fluffle.worker.training.keras.saving import keras_model, save
-
-        file = self.folder / "model.keras"
-        save(keras_model(plan, self._weights, personal), plan, file)
-        return file
-
-    def _write_arrays(self) -> Path:
-        file = self.folder / "model.npz"
-        # NumPy alone cannot read bfloat16. float32 represents it exactly.
-        arrays: dict[str, Any] = {
-            name: array.astype(np.float32) if dtype_name(array) == "bfloat16" else array
-            for name, array in own_arrays(self._weights).items()
-        }
-        np.savez(file, **arrays)
+        engine = engine_for(plan)
+        file = self.folder / f"model{engine.suffix}"
+        engine.save(engine.model(plan, self._weights, personal), plan, file)
         return file
 
 

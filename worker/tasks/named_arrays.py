@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
@@ -25,6 +26,8 @@ from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_bounded, is_float
 from fluffle.worker.tasks.running_statistics import statistics_in
 
+#: The endings of files with a ``state_dict``.
+STATE_DICT_FILES = (".safetensors", ".pt", ".pth")
 #: The length of a part of a name, and the number of parts, that aggregators of all releases accept.
 _PART = 100
 _PARTS = 8
@@ -175,3 +178,14 @@ def _from_torch(tensor: Any) -> Any:
     if str(tensor.dtype) == "torch.bfloat16":  # PyTorch does not know NumPy's type for it
         return tensor.float().numpy(force=True).astype(DTYPES["bfloat16"])
     return tensor.numpy(force=True)
+
+
+def write_npz(arrays: Tensors, path: Path) -> None:
+    """Write the arrays to a file that NumPy alone can read. Raises: OSError."""
+    # NumPy has no bfloat16. float32 represents it exactly.
+    plain: dict[str, Any] = {
+        name: array.astype(np.float32) if dtype_name(array) == "bfloat16" else array
+        for name, array in arrays.items()
+    }
+    with path.open("wb") as file:
+        np.savez(file, **plain)

@@ -86,6 +86,7 @@ MOVED = {
     "standstill": "monitor.standstill",
     "terminal": "base.terminal",
     "tracking": "monitor.tracking",
+    "worker.checks.dry_run": "worker.engines.dry_run",
     "worker.tasks.accuracy": "worker.tasks.keras.accuracy",
     "worker.tasks.batches": "worker.data.batches",
     "worker.tasks.builtin": "worker.tasks.built_in.keras_tasks",

@@ -17,17 +17,14 @@ from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, UserError
 from fluffle.worker.engines.hardware import say_device, take_card
 from fluffle.worker.engines.interface import ENGINE
-from fluffle.worker.engines.registry import DEFAULT, ENGINES, TORCH
+from fluffle.worker.engines.registry import DEFAULT, ENGINES, engine_of_class
 from fluffle.worker.engines.runtime import configure, engine_in_use, import_ahead
 from fluffle.worker.services.client_state import ClientStates, state_folder
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.kept_model import MODELS
 from fluffle.worker.site.service import ResidentService
 from fluffle.worker.site.studies import Studies
-from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import class_in_file
-from fluffle.worker.tasks.task import Task
-from fluffle.worker.tasks.torch.task import TorchTask, check_torch
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,12 +103,10 @@ def import_keras_ahead(task: str | None) -> None:
 
     Raises: UserError if a GPU is required, and there is none.
     """
-    kind = Task if task is None else class_in_file(task)
-    if issubclass(kind, ArrayTask):
-        say_device(None)
-    elif issubclass(kind, TorchTask) or os.environ.get(ENGINE) == TORCH.name:
-        check_torch()
-        say_device(TORCH)
-    else:
+    own = None if task is None else engine_of_class(class_in_file(task))
+    engine = own or ENGINES.get(os.environ.get(ENGINE, ""), DEFAULT)
+    engine.check_installed()
+    if engine.uses_keras:
         import_ahead()
-        say_device(ENGINES[engine_in_use() or DEFAULT.name])
+        engine = ENGINES[engine_in_use() or DEFAULT.name]
+    say_device(engine)

@@ -26,17 +26,25 @@ from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.outputs import may_replace, trying_to
 from fluffle.base.rows import as_csv
-from fluffle.results.model import Places, is_of_torch, last_stage, plan_of_run, run_model, task_of
+from fluffle.results.model import (
+    Places,
+    engine_of_run,
+    keras_model,
+    last_stage,
+    plan_of_run,
+    task_of,
+)
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.provenance import ExampleFacts
-from fluffle.schemas.tensors import dtype_name, model_groups
+from fluffle.schemas.tensors import model_groups
 from fluffle.worker.services.client_state import STATES, ClientStates
-from fluffle.worker.tasks.named_arrays import readable
+from fluffle.worker.tasks.named_arrays import readable, write_npz
 
 if TYPE_CHECKING:
     import keras
 
+    from fluffle.worker.engines.interface import Engine
     from fluffle.worker.tasks.task import Task
 
 _log = logging.getLogger(__name__)
@@ -159,9 +167,8 @@ def save_models(folder: Path, code: Path | None = None) -> None:
 
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
-    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.engines.registry import engine_for
     from fluffle.worker.tasks.registry import load_task, trying
-    from fluffle.worker.tasks.torch.task import TorchTask
 
     try:
         with opened(folder) as ledger:
@@ -169,18 +176,10 @@ def save_models(folder: Path, code: Path | None = None) -> None:
             last = read_weights(ledger, "last")
             best = None if ledger.best() is None else read_weights(ledger, "best")
         task = load_task(plan)
-        write: Callable[[Path, Weights], object]
-        if isinstance(task, ArrayTask):
-            suffix = ".npz"
-            write = partial(_write_npz, state=None)
-        elif isinstance(task, TorchTask):
-            suffix = ".safetensors"
-            write = partial(_write_torch, plan=plan)
-        else:
-            suffix = ".keras"
-            write = partial(_write_keras, plan=plan)
-        last_file = folder / f"model{suffix}"
-        best_file = folder / f"best{suffix}"
+        engine = engine_for(plan)
+        write = partial(_write_version, engine, plan)
+        last_file = folder / f"model{engine.suffix}"
+        best_file = folder / f"best{engine.suffix}"
         trying(task, lambda: write(last_file, last))
         _write_names(last_file, last_stage(folder).data.of_model, task)
         if best is not None and best.version == last.version:
@@ -233,13 +232,7 @@ def state_of(ledger: LedgerReader, client: str) -> Tensors:
 
 
 def _write_npz(path: Path, weights: Weights, state: Tensors | None) -> None:
-    # NumPy alone cannot read bfloat16. float32 represents it exactly.
-    arrays: dict[str, Any] = {
-        name: array.astype(np.float32) if dtype_name(array) == "bfloat16" else array
-        for name, array in readable({**weights.tensors, **(state or {})}).items()
-    }
-    with path.open("wb") as file:
-        np.savez(file, **arrays)
+    write_npz(readable({**weights.tensors, **(state or {})}), path)
 
 
 def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = None) -> None:
@@ -259,22 +252,12 @@ def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = No
         model.with_suffix(".names.json").write_text(text, encoding="utf-8", errors="replace")
 
 
-def _write_keras(path: Path, weights: Weights, plan: Plan) -> None:
-    """Write a Keras file with the task that this process has trained."""
-    from fluffle.worker.training.keras.saving import keras_model, save
-
-    model = keras_model(plan, weights.tensors)
-    save(model, plan, path)
-    _write_confusion(model, plan, weights)
-
-
-def _write_torch(path: Path, weights: Weights, plan: Plan) -> None:
-    """Write a safetensors file with the task that this process has trained."""
-    from fluffle.worker.engines.registry import TORCH
-
-    TORCH.save(TORCH.model(plan, weights.tensors), path)
+def _write_version(engine: Engine, plan: Plan, path: Path, weights: Weights) -> None:
+    """Write a model's file with the task that this process has trained."""
+    model = engine.model_for_folder(plan, weights.tensors)
+    engine.save(model, plan, path)
     if weights.version == weights.last:
-        _write_counts(TORCH.make_trainer(plan).confusion(weights.tensors), weights)
+        _write_counts(engine.confusion(model, plan, weights.tensors), weights)
 
 
 def _write_model(
@@ -285,26 +268,25 @@ def _write_model(
     from fluffle.worker.engines.runtime import configure
 
     configure(1, weights.experiment.training.engine)
-    from fluffle.worker.engines.registry import TORCH
-    from fluffle.worker.tasks.arrays import ArrayTask
     from fluffle.worker.tasks.description import describe
     from fluffle.worker.tasks.registry import trying
 
     with plan_of_run(weights.folder, places) as plan:
-        is_torch = is_of_torch(weights.folder, plan)
+        engine = engine_of_run(weights.folder, plan)
+        is_torch = engine.suffix == _SUFFIX["safetensors"]
         if is_torch != (kind == "safetensors"):
             has = "a PyTorch model. Use --format safetensors" if is_torch else "no TorchTask"
             raise UserError(f"--format {kind}: the run in {weights.folder} has {has}.")
         task = task_of(plan)
         if is_torch:
-            TORCH.save(TORCH.model(plan, weights.tensors, state), path)
+            engine.save(engine.model(plan, weights.tensors, state), plan, path)
             _write_names(path, last_stage(weights.folder).data.of_model, task)
             return
-        if isinstance(task, ArrayTask):
-            task.model()  # raises the error that there is no Keras model
+        if task is not None and not engine.uses_keras:
+            task.model()  # without a Keras model, this raises before Keras is imported
         from fluffle.worker.training.keras.saving import save
 
-        model = run_model(weights.folder, plan, places, weights.tensors, state)
+        model = keras_model(weights.folder, plan, places, weights.tensors, state)
         description = last_stage(weights.folder).data
         facts = description.parts.get("test()")
         write = partial(save, model, plan, path, facts and facts.inputs)

@@ -32,6 +32,7 @@ from fluffle.schemas.provenance import Stage
 if TYPE_CHECKING:
     import keras
 
+    from fluffle.worker.engines.interface import Engine
     from fluffle.worker.tasks.task import Task
 
 _log = logging.getLogger(__name__)
@@ -129,34 +130,25 @@ def _folder_of_changed(folders: list[Path], stage: Stage, copy: Path) -> Path | 
     return None
 
 
-def is_of_arrays(plan: Plan) -> bool:
-    """Returns whether the task is an ArrayTask. The task is not created, so it reads no data."""
-    from fluffle.worker.tasks.arrays import ArrayTask
-    from fluffle.worker.tasks.registry import task_class
-
-    with suppress(UserError):
-        return issubclass(task_class(plan.task.name, plan.code), ArrayTask)
-    return False
-
-
-def is_of_torch(folder: Path, plan: Plan) -> bool:
-    """Returns whether the run's task is a TorchTask. The task is not created.
+def engine_of_run(folder: Path, plan: Plan) -> Engine:
+    """Returns the engine of the run's model. The task is not created, so it reads no data.
 
     Raises: UserError if the run has saved a PyTorch model, but its task cannot be loaded.
     """
+    from fluffle.worker.engines.registry import engine_of, engine_of_class
     from fluffle.worker.tasks.registry import task_class
-    from fluffle.worker.tasks.torch.task import TorchTask
 
     try:
-        return issubclass(task_class(plan.task.name, plan.code), TorchTask)
+        own = engine_of_class(task_class(plan.task.name, plan.code))
     except UserError as error:
         saved = folder / "model.safetensors"
-        if not saved.exists():
-            return False
-        raise UserError(
-            f"the run's model cannot be built, because {error}. The last version is in {saved}, "
-            "for load_state_dict."
-        ) from error
+        if saved.exists():
+            raise UserError(
+                f"the run's model cannot be built, because {error}. The last version is in "
+                f"{saved}, for load_state_dict."
+            ) from error
+        own = None
+    return own or engine_of(plan.training)
 
 
 def task_of(plan: Plan) -> Task | None:
@@ -170,24 +162,23 @@ def task_of(plan: Plan) -> Task | None:
     return None
 
 
-def run_model(
-    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None = None
-) -> Any:
-    """Returns the run's model of Keras or PyTorch with these weights. Call it inside
-    ``plan_of_run``.
-
-    state: the state of a client, for this client's own model. Raises: UserError.
+def run_model(folder: Path, plan: Plan, places: Places, weights: Tensors) -> Any:
+    """Returns the run's model with these weights. Call it inside ``plan_of_run``. Raises:
+    UserError.
     """
-    from fluffle.worker.engines.registry import TORCH
+    engine = engine_of_run(folder, plan)
+    if engine.uses_keras:
+        return keras_model(folder, plan, places, weights, None)
+    return engine.model(plan, weights)
 
-    if is_of_torch(folder, plan):
-        return TORCH.model(plan, weights, state)
-    return _keras_model(folder, plan, places, weights, state)
 
-
-def _keras_model(
+def keras_model(
     folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None
 ) -> keras.Model:
+    """As ``run_model``, from the first source of layers that works.
+
+    state: the state of a client, for this client's own model.
+    """
     from fluffle.worker.tasks.registry import load_task, trying
     from fluffle.worker.training.keras import architecture, saving
 

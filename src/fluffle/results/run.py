@@ -21,7 +21,7 @@ from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins.user_code import as_registered, registered
 from fluffle.results.frames import frame, update_rows
-from fluffle.results.model import Places, is_of_arrays, last_stage, plan_of_run, run_model
+from fluffle.results.model import Places, last_stage, plan_of_run, run_model
 from fluffle.schemas import Experiment, Tensors, UserError
 
 if TYPE_CHECKING:
@@ -180,7 +180,6 @@ class Run:
     def model_of(self, version: int | str) -> Any:
         """Returns the model of a version ("last", "best" or a number), like ``model``."""
         from fluffle.worker.engines.runtime import configure
-        from fluffle.worker.tasks.named_arrays import own_arrays
 
         configure(os.cpu_count() or 1)
         tensors = self.weights(version)
@@ -190,8 +189,6 @@ class Run:
             as_registered(_TASKS.get(self)),
             plan_of_run(self.folder, places) as plan,
         ):
-            if is_of_arrays(plan):
-                return own_arrays(tensors)
             return run_model(self.folder, plan, places, tensors)
 
     # ---- what it looks like

@@ -28,7 +28,7 @@ from fluffle.aggregator.ledger.view import recorded
 from fluffle.plugins import user_code
 from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.checks.dry_run import check
+from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.interface import Engine
 from fluffle.worker.engines.registry import DEFAULT, ENGINES, TORCH, engine_of
 from fluffle.worker.engines.runtime import engine_in_use

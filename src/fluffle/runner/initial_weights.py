@@ -26,14 +26,19 @@ from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.codec import unpack
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
-from fluffle.worker.tasks.named_arrays import as_tensor, from_user, own_array, own_arrays, own_name
+from fluffle.worker.tasks.named_arrays import (
+    STATE_DICT_FILES,
+    as_tensor,
+    from_user,
+    own_array,
+    own_arrays,
+    own_name,
+)
 
 _log = logging.getLogger(__name__)
 
 #: Arrays with these prefixes belong to a strategy or to one client, not to the model.
 _OTHERS = ("server/", "personal/", "own/")
-#: The endings of files with a ``state_dict``.
-_OF_TORCH = (".safetensors", ".pt", ".pth")
 
 
 def initial_weights(path: Path, experiment: Experiment, code: Path | None = None) -> Tensors:
@@ -43,7 +48,7 @@ def initial_weights(path: Path, experiment: Experiment, code: Path | None = None
     """
     if not path.is_file():
         raise UserError(f"--initial: there is no file {path}")
-    if path.suffix in (".keras", *_OF_TORCH):
+    if path.suffix in (".keras", *STATE_DICT_FILES):
         return _from_framework(path, experiment, code or usual_code())
     if path.suffix == ".h5":
         raise UserError(
@@ -70,13 +75,11 @@ def fitted(weights: Tensors, experiment: Experiment, code: Path | None = None) -
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``. Raises: UserError if
     the weights do not fit the model.
     """
-    from fluffle.worker.engines.registry import TORCH, engine_for, make_trainer
+    from fluffle.worker.engines.registry import engine_for, make_trainer
 
     plan = Plan.of(experiment, "delta", code=code)
-    is_state_dict = not any(str(name).startswith("trainable/") for name in weights)
-    if is_state_dict and engine_for(plan) is TORCH:
-        weights, said = TORCH.initial(plan, weights)
-        _warn("--initial", said)
+    weights, said = engine_for(plan).initial_of_arrays(plan, weights)
+    _warn("--initial", said)
     first = make_trainer(plan).initial()
     ours = spec({name: own_array(name, tensor) for name, tensor in first.items()})
     weights = _in_groups_of(first, from_user(weights, "--initial"))
@@ -159,17 +162,8 @@ def _transferred(experiment: Experiment, path: str, code: Path | None = None) ->
     """Read a file of Keras or PyTorch. Returns the lines to log, and the weights. Raises:
     UserError.
     """
-    from fluffle.worker.engines.registry import TORCH, engine_for
+    from fluffle.worker.engines.registry import engine_for
 
     plan = Plan.of(experiment, "delta", code=code)
-    is_torch = engine_for(plan) is TORCH
-    if is_torch != path.endswith(_OF_TORCH):
-        needs = "a state_dict (.safetensors or .pt)" if is_torch else "a .keras or .npz file"
-        raise UserError(f"{path} is for another framework. {plan.task.name} needs {needs}.")
-    if is_torch:
-        found = TORCH.initial(plan, Path(path))
-    else:
-        from fluffle.worker.training.keras.transfer import transfer
-
-        found = transfer(plan, Path(path))
+    found = engine_for(plan).initial(plan, Path(path))
     return {"said": found.said}, found.tensors

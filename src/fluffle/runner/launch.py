@@ -75,7 +75,7 @@ def checked(
     from fluffle.runner.affordable import affordable
     from fluffle.runner.choose_engine import keeping_state, log_choice, resolved
     from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
-    from fluffle.worker.checks.dry_run import check
+    from fluffle.worker.engines.dry_run import check
     from fluffle.worker.engines.registry import engine_of
     from fluffle.worker.engines.runtime import configure, release_memory
     from fluffle.worker.tasks.registry import given_data, prepare
@@ -121,18 +121,13 @@ def checked(
 
 def _described(run: RunContext) -> RunContext:
     """Returns the run with the description of a user's data, and the layers of the user's model."""
-    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.engines.registry import engine_for
     from fluffle.worker.tasks.description import describe as describe_data
     from fluffle.worker.tasks.registry import TASKS, load_task, trying
-    from fluffle.worker.tasks.torch.task import TorchTask
 
     plan = Plan.of(run.experiment, "delta", code=run.code)
     task = load_task(plan)
     if type(task) in TASKS.values():
         return run
     run = replace(run, description=trying(task, lambda: describe_data(task, run.description)))
-    if isinstance(task, ArrayTask | TorchTask):
-        return run
-    from fluffle.worker.training.keras.architecture import architecture_of
-
-    return replace(run, architecture=trying(task, lambda: architecture_of(plan)))
+    return replace(run, architecture=engine_for(plan).architecture(plan))

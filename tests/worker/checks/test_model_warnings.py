@@ -9,7 +9,7 @@ from textwrap import dedent, indent
 import pytest
 
 from fluffle.schemas import Experiment
-from fluffle.worker.checks.dry_run import check
+from fluffle.worker.engines.dry_run import check
 
 pytestmark = pytest.mark.tensorflow
 

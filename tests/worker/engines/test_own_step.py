@@ -16,8 +16,8 @@ from fluffle.plugins.registry import FOLDER
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError, tensors_sha256
 from fluffle.schemas.tables.data import PartitionTable
-from fluffle.worker.checks.dry_run import check
 from fluffle.worker.data.structure import Examples
+from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.registry import use

@@ -225,7 +225,7 @@ def test_tied_frozen_and_infinite_weights_and_long_names_are_right(tmp_path: Any
     assert FROZEN in tensors
     assert not any(name.endswith(("frozen.weight", "tied.weight")) for name in tensors)
     plain_turn(trainer, model, plain(model))
-    TORCH.save(TORCH.model(trainer.plan, tensors), tmp_path / "odd.safetensors")
+    TORCH.save(TORCH.model(trainer.plan, tensors), trainer.plan, tmp_path / "odd.safetensors")
     loaded = Odd()
     loaded.load_state_dict(load_file(tmp_path / "odd.safetensors"))
     torch.testing.assert_close(loaded.state_dict(), model.state_dict())

@@ -15,8 +15,8 @@ from keras import layers
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.checks.dry_run import check
 from fluffle.worker.data.structure import Examples
+from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task

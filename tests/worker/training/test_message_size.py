@@ -39,7 +39,7 @@ def test_a_run_says_so_before_it_begins_and_so_does_a_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given a limit of 10 kB, and a model of 40 kB
-    from fluffle.worker.checks.dry_run import check
+    from fluffle.worker.engines.dry_run import check
     from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.tasks import registry
 

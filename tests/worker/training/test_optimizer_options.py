@@ -200,7 +200,7 @@ def test_a_run_that_keeps_and_schedules_is_the_same_on_any_slots(tmp_path: Path)
     ],
 )
 def test_what_keras_does_not_know_is_refused_with_what_it_does(training: Any, why: str) -> None:
-    from fluffle.worker.checks.dry_run import check
+    from fluffle.worker.engines.dry_run import check
 
     with pytest.raises(UserError, match=why):
         check(Experiment.model_validate(tables(**training)))

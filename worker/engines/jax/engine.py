@@ -6,8 +6,10 @@ import os
 from typing import TYPE_CHECKING
 
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.engines.interface import IMPORTING, Engine
+from fluffle.worker.checks.clients import check_clients
+from fluffle.worker.engines.interface import IMPORTING
 from fluffle.worker.engines.jax.gathered import BundlingTrainer
+from fluffle.worker.engines.keras_engine import KerasEngine
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.task import Task
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
     from fluffle.worker.engines.jax.trainer import JaxTrainer
 
 
-class JaxEngine(Engine):
+class JaxEngine(KerasEngine):
     """One step trains several clients together."""
 
     name = "jax"
@@ -58,6 +60,7 @@ class JaxEngine(Engine):
         self.check_process()
         plan = Plan.of(experiment, "delta", code=task.code_dir)
         trying(task, try_task)
+        check_clients(task, experiment)
 
     def check_for_auto(self, plan: Plan) -> None:
         from fluffle.worker.engines.jax.support import check_algorithm, is_slower

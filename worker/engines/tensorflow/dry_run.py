@@ -27,7 +27,6 @@ from fluffle.worker.checks.missing_values import check_numbers
 from fluffle.worker.checks.model_warnings import advise, log
 from fluffle.worker.data.structure import Examples, count_of, mapped, named_leaves
 from fluffle.worker.engines.installed import check_installed
-from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.keras.weighting import along, weights_of
@@ -68,7 +67,7 @@ def try_once(task: Task) -> None:
     Does nothing if ``check`` has tried the task, if the task comes with Fluffle, or if its
     examples are not in memory. Raises: UserError; errors of the task.
     """
-    if type(task) in TASKS.values() or isinstance(task, ArrayTask | StreamedTask) or task in _tried:
+    if type(task) in TASKS.values() or isinstance(task, StreamedTask) or task in _tried:
         return
     from fluffle.worker.training.keras.building import seeded
 

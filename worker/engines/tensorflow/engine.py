@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.engines.arrays.trainer import ArrayTrainer
-from fluffle.worker.engines.interface import IMPORTING, Engine
+from fluffle.worker.checks.clients import check_clients
+from fluffle.worker.engines.interface import IMPORTING, STEPS_NEED_EXAMPLES
+from fluffle.worker.engines.keras_engine import KerasEngine
 from fluffle.worker.engines.start_messages import missing_libraries
 from fluffle.worker.engines.tensorflow import dry_run
-from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import StreamedTask, Task
 from fluffle.worker.training.interface import LocalTrainer
 
 
-class TensorFlowEngine(Engine):
-    """Each thread trains one client at a time. An ``ArrayTask`` does not import TensorFlow."""
+class TensorFlowEngine(KerasEngine):
+    """Each thread trains one client at a time."""
 
     name = "tensorflow"
     title = "TensorFlow"
     extra = "cpu"
     idle_trainers = 8
-    trains_array_tasks = True
 
     def gpu_name(self) -> str | None:
         with IMPORTING:
@@ -45,21 +44,16 @@ class TensorFlowEngine(Engine):
 
     def check(self, task: Task, experiment: Experiment) -> None:
         dry_run.check(task, experiment)
+        check_clients(task, experiment)
 
     def make_trainer(self, plan: Plan) -> LocalTrainer:
-        task = load_task(plan)
-        if plan.training.steps and isinstance(task, ArrayTask | StreamedTask):
-            raise UserError(
-                "training.steps needs a Keras model with examples in memory. Set training.epochs "
-                "instead."
-            )
-        if isinstance(task, ArrayTask):
-            return ArrayTrainer(plan)
+        streams = isinstance(load_task(plan), StreamedTask)
+        if streams and plan.training.steps:
+            raise UserError(STEPS_NEED_EXAMPLES)
         with IMPORTING:
             from fluffle.worker.engines.tensorflow.own_step import OwnStepTrainer
             from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
             from fluffle.worker.engines.tensorflow.trainer import Trainer
-        streams = isinstance(task, StreamedTask)
         if streams and (plan.asks or plan.training.algorithm not in (None, "fedprox")):
             what = plan.training.algorithm or "scaffold and fednova"
             raise UserError(

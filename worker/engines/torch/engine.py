@@ -6,10 +6,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from fluffle.schemas import Experiment, Plan, Tensors
-from fluffle.worker.engines.interface import IMPORTING, Engine
+from fluffle.worker.checks.clients import check_clients
+from fluffle.worker.engines.interface import IMPORTING, Engine, of_other_framework
+from fluffle.worker.tasks.named_arrays import STATE_DICT_FILES
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.tasks.torch.task import check_torch
 from fluffle.worker.training.interface import InitialWeights
 
 if TYPE_CHECKING:
@@ -25,8 +31,11 @@ class TorchEngine(Engine):
     title = "PyTorch"
     extra = "torch"
     idle_trainers = 0  # nothing is compiled, so a new trainer costs little
-    uses_keras = False
+    suffix = ".safetensors"
     needs_own_process = True  # all threads would share PyTorch's random generator
+
+    def check_installed(self) -> None:
+        check_torch()
 
     def check_process(self) -> None:
         """Any process can use this engine, whichever backend its Keras has."""
@@ -48,6 +57,7 @@ class TorchEngine(Engine):
 
         plan = Plan.of(experiment, "delta", code=task.code_dir)
         trying(task, lambda: dry_run.check(plan, experiment))
+        check_clients(task, experiment)
 
     def make_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
@@ -70,14 +80,27 @@ class TorchEngine(Engine):
 
         return trying(load_task(plan), lambda: model_with(plan, weights, state))
 
-    def save(self, model: nn.Module, path: Path) -> None:
+    def save(self, model: nn.Module, plan: Plan, path: Path) -> None:
         """Write the model's ``state_dict`` as a safetensors file. Raises: UserError, OSError."""
         from fluffle.worker.engines.torch.files import save
 
         save(model, path)
 
-    def initial(self, plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
-        """Returns version 0 from a ``state_dict`` or its file. Raises: UserError."""
-        from fluffle.worker.engines.torch.files import initial
+    def confusion(self, model: nn.Module, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
+        return self.make_trainer(plan).confusion(weights)
 
-        return trying(load_task(plan), lambda: initial(plan, source))
+    def initial(self, plan: Plan, path: Path) -> InitialWeights:
+        if path.suffix not in STATE_DICT_FILES:
+            raise of_other_framework(plan, path, "a state_dict (.safetensors or .pt)")
+        return _from_state_dict(plan, path)
+
+    def initial_of_arrays(self, plan: Plan, arrays: Mapping[str, Any]) -> InitialWeights:
+        if any(str(name).startswith("trainable/") for name in arrays):
+            return super().initial_of_arrays(plan, arrays)
+        return _from_state_dict(plan, arrays)
+
+
+def _from_state_dict(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
+    from fluffle.worker.engines.torch.files import initial
+
+    return trying(load_task(plan), lambda: initial(plan, source))

@@ -17,7 +17,6 @@ import numpy as np
 from fluffle.base.errors import describe
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tensors import Array, dtype_name, is_float
-from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.training.interface import InitialWeights
 from fluffle.worker.training.keras.building import seeded
@@ -33,8 +32,6 @@ def transfer(plan: Plan, path: Path) -> InitialWeights:
     Raises: UserError if the file cannot be read, or if no trained weight fits.
     """
     task = load_task(plan)
-    if isinstance(task, ArrayTask):
-        raise UserError(f"{path} is a Keras model, but an ArrayTask needs arrays. Use a .npz file.")
     with seeded(plan.seed):
         model = trying(task, task.model)
     theirs = _read(path)

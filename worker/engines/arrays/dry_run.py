@@ -1,24 +1,16 @@
-"""Before a run begins, tries its task with one batch of two examples, the loss and the metrics.
-
-If the task cannot be trained, or if the run would ignore a part of it, the user gets one line with
-the reason.
-"""
+"""Before a run, tries the first weights and the evaluation of an ``ArrayTask``."""
 
 from __future__ import annotations
 
 import inspect
 import logging
 from collections.abc import Collection
-from pathlib import Path
 
-import numpy as np
-
-from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables import data
 from fluffle.schemas.tensors import copied, spec
 from fluffle.worker.checks.metrics import check_metrics
-from fluffle.worker.data.structure import count_of
 from fluffle.worker.engines.arrays.trainer import (
     NO_STRAGGLERS,
     accepted,
@@ -27,12 +19,9 @@ from fluffle.worker.engines.arrays.trainer import (
     first_weights,
     has_statistics,
 )
-from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.by_client import ByClient
 from fluffle.worker.tasks.named_arrays import own_arrays
-from fluffle.worker.tasks.registry import load_task, trying
-from fluffle.worker.tasks.task import examples_of
+from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.message_size import check_fits
 
@@ -42,28 +31,8 @@ _log = logging.getLogger(__name__)
 _GIVEN = ("weights", "client", "rng", "state")
 
 
-def check(experiment: Experiment, code: Path | None = None) -> None:
-    """Check that the task can be trained, and that its examples can be divided as the experiment
-    says. Raises: UserError.
-
-    code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
-    """
-    table = experiment.task
-    plan = Plan.of(experiment, "delta", code=code)
-    task = load_task(plan)
-    engine = engine_for(plan)
-    if isinstance(task, ArrayTask) and engine.trains_array_tasks:
-        _try_out_arrays(task, experiment)
-        return
-    engine.check(task, experiment)
-    if table.clients:
-        trying(task, lambda: first_usable_client(task))
-    if experiment.evaluation.by_client:
-        total = count_of(examples_of(task, "test").y)
-        trying(task, lambda: ByClient(task, np.arange(total, dtype=np.int32)))
-
-
-def _try_out_arrays(task: ArrayTask, experiment: Experiment) -> None:
+def check(task: ArrayTask, experiment: Experiment) -> None:
+    """Check that the task can run as the experiment says. Raises: UserError."""
     if experiment.evaluation.by_client:
         raise UserError(
             "evaluation.by_client: an ArrayTask cannot measure each client separately. Remove "

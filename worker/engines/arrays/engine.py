@@ -1,0 +1,60 @@
+"""The engine of an ``ArrayTask`` as the registry knows it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.schemas.tables.training import DEFAULT_ENGINE
+from fluffle.worker.engines.arrays import dry_run
+from fluffle.worker.engines.arrays.trainer import ArrayTrainer, begin_run
+from fluffle.worker.engines.interface import STEPS_NEED_EXAMPLES, Engine, of_other_framework
+from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.named_arrays import own_arrays, readable, write_npz
+from fluffle.worker.tasks.task import Task
+from fluffle.worker.training.interface import InitialWeights
+
+
+class ArrayEngine(Engine):
+    """Calls the task's own code, and imports no framework. Its model is a dict of arrays."""
+
+    name = DEFAULT_ENGINE  # the plans of all releases have this name for an ArrayTask
+    title = "NumPy"
+    extra = "cpu"
+    suffix = ".npz"
+    idle_trainers = 0  # nothing is compiled
+    chooses_device = False
+
+    def gpu_name(self) -> None:
+        return None
+
+    def why_no_gpu(self) -> str:
+        return "the task's own code chooses the device."
+
+    def check(self, task: Task, experiment: Experiment) -> None:
+        assert isinstance(task, ArrayTask)
+        dry_run.check(task, experiment)
+
+    def begin_run(self, task: Task, plan: Plan) -> None:
+        assert isinstance(task, ArrayTask)
+        begin_run(task, plan.training)
+
+    def make_trainer(self, plan: Plan) -> ArrayTrainer:
+        if plan.training.steps:
+            raise UserError(STEPS_NEED_EXAMPLES)
+        return ArrayTrainer(plan)
+
+    def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> Tensors:
+        return own_arrays(weights)
+
+    def model_for_folder(self, plan: Plan, weights: Tensors) -> Tensors:
+        """The arrays have the same names as in ``fluffle export --format npz``."""
+        return readable(weights)
+
+    def save(self, model: Tensors, plan: Plan, path: Path) -> None:
+        write_npz(model, path)
+
+    def initial(self, plan: Plan, path: Path) -> InitialWeights:
+        if path.suffix != ".keras":
+            raise of_other_framework(plan, path, "a .npz file")
+        raise UserError(f"{path} is a Keras model, but an ArrayTask needs arrays. Use a .npz file.")

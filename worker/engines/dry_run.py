@@ -1,0 +1,23 @@
+"""Before a run begins, tries its task with one batch of two examples, the loss and the metrics.
+
+If the task cannot be trained, or if the run would ignore a part of it, the user gets one line with
+the reason.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fluffle.schemas import Experiment, Plan
+from fluffle.worker.engines.registry import engine_for
+from fluffle.worker.tasks.registry import load_task
+
+
+def check(experiment: Experiment, code: Path | None = None) -> None:
+    """Check that the task can be trained, and that its examples can be divided as the experiment
+    says. Raises: UserError.
+
+    code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
+    """
+    plan = Plan.of(experiment, "delta", code=code)
+    engine_for(plan).check(load_task(plan), experiment)

@@ -1,0 +1,53 @@
+"""What the engines TensorFlow and JAX share: their models are those of Keras."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas import Plan, Tensors
+from fluffle.worker.engines.interface import Engine, of_other_framework
+from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.training.interface import InitialWeights
+
+if TYPE_CHECKING:
+    import keras
+
+
+class KerasEngine(Engine):
+    """An engine that is a backend of Keras."""
+
+    suffix = ".keras"
+    uses_keras = True
+
+    def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> keras.Model:
+        from fluffle.worker.training.keras.saving import keras_model
+
+        return trying(load_task(plan), lambda: keras_model(plan, weights, state))
+
+    def save(self, model: keras.Model, plan: Plan, path: Path) -> None:
+        from fluffle.worker.training.keras.saving import save
+
+        save(model, plan, path)
+
+    def confusion(
+        self, model: keras.Model, plan: Plan, weights: Tensors
+    ) -> NDArray[np.int64] | None:
+        from fluffle.worker.training.confusion import confusion
+
+        return confusion(model, plan)
+
+    def architecture(self, plan: Plan) -> str | None:
+        from fluffle.worker.training.keras.architecture import architecture_of
+
+        return trying(load_task(plan), lambda: architecture_of(plan))
+
+    def initial(self, plan: Plan, path: Path) -> InitialWeights:
+        if path.suffix != self.suffix:
+            raise of_other_framework(plan, path, "a .keras or .npz file")
+        from fluffle.worker.training.keras.transfer import transfer
+
+        return transfer(plan, path)
