@@ -41,7 +41,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 class ArrayTask(Task):
     """A task whose own code trains NumPy arrays. All threads of a process share one instance.
-    If the instance keeps a model of PyTorch, Keras or scikit-learn, the threads take turns.
+    If the task uses PyTorch, Keras or scikit-learn, the threads take turns.
 
     ``dataset()`` is optional. If a task defines ``dataset()``, ``self.client_indices(client)``
     returns the indices of this client's examples, as the experiment's partition divides them.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+import time
 from pathlib import Path
 from typing import Any
 
@@ -124,3 +125,29 @@ def test_other_entries_of_a_state_dict_are_refused_by_name(tmp_path: Path, odd: 
     task = task_with({"weight": torch.ones(2), "odd": odd})
     with pytest.raises(fl.UserError, match=r"weights\(\): 'odd' .* is not a dense array"):
         fl.run(task=task, clock="virtual", out=tmp_path / "run", progress=False)
+
+
+def test_a_model_in_a_dict_is_used_by_one_slot_at_a_time(tmp_path: Path) -> None:
+    class Kept(fl.ArrayTask):
+        def __init__(self) -> None:
+            self.kept = {"net": nn.Linear(1, 1, bias=False)}
+
+        def weights(self):
+            return {"weight": torch.zeros(1, 1)}
+
+        def client_indices(self, client):
+            return range(10)
+
+        def train(self, weights, client, rng, state):
+            net = self.kept["net"]
+            net.load_state_dict({"weight": torch.tensor(weights["weight"])})
+            time.sleep(0.01)  # another slot could load its weights now
+            net.weight.data += 1
+            return net.state_dict(), 10, {}, {}
+
+        def evaluate(self, weights):
+            return {"loss": 1.0}
+
+    keys = {"clients": 4, "versions": 3, "mode": "cohort", "strategy": "fedavg", "slots": 4}
+    finished = fl.run(task=Kept, out=tmp_path / "run", clock="virtual", progress=False, **keys)
+    assert finished.model["weight"] == 3

@@ -517,3 +517,29 @@ def test_a_simulation_trains_a_model_that_cannot_be_sent(tmp_path: Path, said: l
     )  # fmt: skip
     assert run.accuracy > 0.8
     assert any("one after the other" in line for line in said)
+
+
+@pytest.mark.parametrize("uses_loss", [True, False])
+def test_a_step_may_reach_the_loss_through_a_method(uses_loss: bool, said: list[str]) -> None:
+    class Helped(fl.TorchTask):
+        loss = nn.CrossEntropyLoss()
+
+        def model(self) -> Any:
+            return cnn()
+
+        def dataset(self) -> Any:
+            return DATA
+
+        def test(self) -> Any:
+            return TEST
+
+        def error(self, outputs: Any, y: Any) -> Any:
+            return (self.loss if uses_loss else nn.functional.cross_entropy)(outputs, y)
+
+        def step(self, model: Any, batch: Any) -> Any:
+            return self.error(model(batch[0]), batch[1])
+
+    trainer = trainer_of(Helped)
+    assert trainer.train(trainer.initial(), Job("0", 1)).metrics["loss"] > 0
+    assert trainer.task.loss is Helped.loss
+    assert any("without self.loss" in line for line in said) != uses_loss

@@ -1,8 +1,8 @@
 """Seeds the global random generators for the code of an ``ArrayTask``.
 
 Dropout, shuffling and new layers draw from generators that all threads of a process share. So code
-that draws from them runs alone, with a seed of its own. Other code runs in parallel. The first call
-of each method shows which kind of code it has.
+that draws from them runs alone, with a seed of its own. Other code may run in parallel. The first
+call of each method shows which kind of code it has.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.global_generators import (
+from fluffle.base.generators import (
+    ONE_AT_A_TIME,
     has_torch,
     libraries_used_since,
     positions,
     seeded,
 )
-from fluffle.worker.tasks.shared_model import ONE_AT_A_TIME, kept_by, using_model_of
+from fluffle.worker.engines.arrays.shared_model import kept_by, uses_keras, using_model_of
+from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.warn_once import WarnOnce
 
 #: Libraries that add noise during a training. With a known seed, the noise could be removed.
@@ -30,16 +31,6 @@ _KERAS = "Keras"
 def has_noisy_library() -> bool:
     """Returns whether this process has imported a library for differentially private training."""
     return any(name in sys.modules for name in _NOISY_LIBRARIES)
-
-
-def _uses_keras(task: ArrayTask) -> bool:
-    """TensorFlow's generators do not show whether they were used, so the task's code must."""
-    if "tensorflow" not in sys.modules or "keras" not in sys.modules:
-        return False
-    module = sys.modules.get(type(task).__module__)
-    values = [*kept_by(task), *(vars(module).values() if module else ())]
-    names = (v.__name__ if isinstance(v, type(sys)) else type(v).__module__ for v in values)
-    return any(str(name).partition(".")[0] in ("keras", "tensorflow") for name in names)
 
 
 def _seed_keras(task: ArrayTask, seed: int) -> None:
@@ -104,7 +95,7 @@ class Seeding:
         Seeding._changes += 1
         try:
             with seeded(seed):
-                if _uses_keras(self._task):
+                if uses_keras(self._task):
                     _seed_keras(self._task, seed)
                     used.add(_KERAS)
                 before = {} if is_known else positions()

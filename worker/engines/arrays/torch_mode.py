@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from fluffle.base.generators import has_torch
 from fluffle.schemas import UserError
 from fluffle.worker.engines.arrays.torch_watch import Calls, Watch
-from fluffle.worker.tasks.global_generators import has_torch
 from fluffle.worker.tasks.warn_once import WarnOnce
 
 Metrics = dict[str, float]

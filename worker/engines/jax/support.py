@@ -4,18 +4,22 @@ batches may be padded.
 
 from __future__ import annotations
 
-import inspect
 import math
+from contextlib import suppress
 from typing import Any
 
+import jax
 import keras
 
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tables.training import TrainingTable
+from fluffle.worker.aliases import Nested, Tensor
+from fluffle.worker.data.structure import mapped
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.task import StreamedTask, Task
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.training.algorithms.base import Algorithm
+from fluffle.worker.training.keras.building import BUILDING
 from fluffle.worker.training.keras.local_state import recurrent_states
 from fluffle.worker.training.keras.variables import has_own, tables_of
 
@@ -141,7 +145,7 @@ def steps_plainly(table: TrainingTable, algorithm: Algorithm, model: keras.Model
     )
 
 
-def decides_alone(model: keras.Model) -> bool:
+def decides_alone(task: Task, model: keras.Model) -> bool:
     """Returns whether each example's part of the loss depends only on this example. Batches may be
     padded only if the result is True.
 
@@ -158,10 +162,27 @@ def decides_alone(model: keras.Model) -> bool:
         masks = getattr(layer, "mask_zero", False) or isinstance(layer, keras.layers.Masking)
         if masks or getattr(layer, "activity_regularizer", None) is not None:
             return False
-        code = getattr(inspect.unwrap(layer.call), "__code__", None)
-        if code is not None and "add_loss" in code.co_names:
-            return False
-    return all(_is_mean(loss) for loss in keras.tree.flatten(model.loss))
+    are_means = all(_is_mean(loss) for loss in keras.tree.flatten(model.loss))
+    return are_means and not _adds_losses(task, model)
+
+
+def _adds_losses(task: Task, model: keras.Model) -> bool:
+    """Returns whether a layer calls ``add_loss`` in a traced trial, which computes nothing."""
+    if all(type(layer).__module__.startswith("keras.") for layer in (model, *layers_of(model))):
+        return False
+
+    def losses(trained: list[Tensor], others: list[Tensor], x: Nested) -> Any:
+        inputs = task.preprocess(x)
+        return model.stateless_call(trained, others, inputs, training=True, return_losses=True)[2]
+
+    trained = [variable.value for variable in model.trainable_variables]
+    others = [variable.value for variable in model.non_trainable_variables]
+    penalties = sum(weight.regularizer is not None for weight in model.trainable_weights)
+    for part in ("dataset", "test"):  # an evaluator may only have test examples
+        with suppress(Exception), BUILDING:  # a training reports the errors of the task
+            x = mapped(lambda array: array[:2], examples_of(task, part).x)
+            return len(jax.eval_shape(losses, trained, others, x)) > penalties
+    return True
 
 
 def _is_mean(loss: Any) -> bool:

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from fluffle.base.errors import describe
+from fluffle.base.generators import seeded
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.data_warnings import doubt_without_model
 from fluffle.worker.checks.labels import check_arrays
@@ -22,8 +23,8 @@ from fluffle.worker.data.structure import is_structured, leaves, named_leaves
 from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
+from fluffle.worker.engines.torch.unused_loss import watching_loss
 from fluffle.worker.engines.torch.weights import new_model
-from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask, part_read
 
@@ -117,7 +118,7 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
         if is_training:
             batch = batch._replace(x=trainer.task.augment(batch.x))
         try:
-            with trainer.objective.precision():
+            with trainer.objective.precision(), watching_loss(trainer.task, is_training):
                 outputs = trainer.objective.predict(batch)
                 _check_outputs(trainer, part, outputs)
                 loss = trainer.objective.loss_of(batch, outputs)

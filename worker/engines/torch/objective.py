@@ -250,10 +250,8 @@ def _check(task: TorchTask) -> None:
     metrics: Any = task.metrics
     if inspect.isclass(loss) or not (loss is None or callable(loss)):
         raise UserError(f"loss = {loss!r} must be a function or an object, such as nn.MSELoss()")
-    if loss is not None and has_step(task):
-        calls_it = "loss" in getattr(getattr(type(task).step, "__code__", None), "co_names", ())
-        if not (calls_it and inspect.ismethod(task.step)):
-            raise UserError("step() computes the loss, so loss has no effect. Remove one of them.")
+    if loss is not None and has_step(task) and not inspect.ismethod(task.step):  # it has no self
+        raise UserError("step() computes the loss, so loss has no effect. Remove one of them.")
     if metrics is not None and not (
         isinstance(metrics, Mapping) and all(map(callable, metrics.values()))
     ):

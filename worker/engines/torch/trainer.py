@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fluffle.base.generators import seeded
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import Array, group, misfit, spec
 from fluffle.worker.aliases import Gradient
@@ -23,7 +24,6 @@ from fluffle.worker.engines.torch.process import device, on_one_core, use_one_co
 from fluffle.worker.engines.torch.tensors import array_of, tensor_of
 from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.by_client import Indices
-from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given

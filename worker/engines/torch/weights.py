@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from fluffle.base.generators import seeded
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import DTYPES, Array, is_bounded, spec
@@ -26,7 +27,6 @@ from fluffle.worker.engines.torch.batches import Batches
 from fluffle.worker.engines.torch.objective import Objective
 from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.tensors import array_of, assign, view_of
-from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
 from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.travel import Group, Travel, grouped

@@ -18,11 +18,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.errors import describe
+from fluffle.base.generators import seeded
 from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import Nested, Tensor
-from fluffle.worker.tasks.global_generators import seeded
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
 from fluffle.worker.tasks.torch.description import described, is_module

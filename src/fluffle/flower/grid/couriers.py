@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
+from fluffle.base import generators
 from fluffle.executors.choice import make_executor
-from fluffle.flower import generators
 from fluffle.flower.grid.virtual_time import VirtualTime, take_client_sleep
 from fluffle.flower.nodes import Nodes
 from fluffle.schemas import Tensors, UserError

@@ -15,12 +15,13 @@ from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.api import Stopped
+from fluffle.base import generators
 from fluffle.base.errors import describe
 from fluffle.base.signals import stopping
 from fluffle.base.sizes import MIB
 from fluffle.config.experiment_file import experiment_of
-from fluffle.flower import generators
 from fluffle.flower.apps import load, naming
+from fluffle.flower.generators import importing
 from fluffle.flower.grid.couriers import Courier, InProcesses, InThisThread
 from fluffle.flower.grid.interface import Fatal, FluffleGrid
 from fluffle.flower.grid.journal import JOURNAL
@@ -166,7 +167,7 @@ class _Host:
     def _serve(self) -> None:
         app = self._request.app
         nodes = self._request.nodes
-        with generators.importing(nodes.seed):
+        with importing(nodes.seed):
             server_app = load(app.folder, app.serverapp)
         restore = generators.saved()
         nodes.app  # noqa: B018 an error in its import ends the run now

@@ -17,8 +17,8 @@ from dataclasses import replace
 
 import numpy as np
 
+from fluffle.base import generators
 from fluffle.broker import Closed, Delivery, Envelope, LeadershipLost
-from fluffle.flower import generators
 from fluffle.flower.grid.couriers import Answer, Errand
 from fluffle.flower.grid.run_folder import RunFolder
 from fluffle.flower.sent import NO_MODEL

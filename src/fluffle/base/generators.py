@@ -5,7 +5,9 @@ from them, and all threads of a process share them.
 from __future__ import annotations
 
 import random
+import secrets
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -13,8 +15,8 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from fluffle.worker.tasks.shared_model import ONE_AT_A_TIME
-
+#: Held while a task uses something that all threads share.
+ONE_AT_A_TIME = threading.RLock()
 #: Gives a generator the state that it had earlier.
 Restore = Callable[[], object]
 #: The position of each generator in its numbers.
@@ -42,6 +44,43 @@ def seeded(seed: int) -> Iterator[None]:
         finally:
             for restore in reversed(restores):
                 restore()
+
+
+def seed_for_good(seed: int | None) -> None:
+    """Seed the generators as a program seeds its own: all with one number, and without an end.
+    With None, the seeds come from the operating system.
+
+    The journals of stored Flower runs depend on exactly these numbers.
+    """
+    seed_frameworks(seed)
+    random.seed(seed)
+    np.random.seed(seed)
+
+
+def seed_frameworks(seed: int | None) -> None:
+    """As ``seed_for_good``, but only Keras and PyTorch, if this process has imported them."""
+    if "tensorflow" in sys.modules and (keras := sys.modules.get("keras")):
+        restore = saved()  # Keras also seeds Python and NumPy
+        keras.utils.set_random_seed(secrets.randbits(32) if seed is None else seed)
+        restore()
+    if torch := sys.modules.get("torch"):
+        torch.manual_seed(secrets.randbits(64) if seed is None else seed)
+
+
+def saved() -> Callable[[], None]:
+    """Returns a function that gives the generators their present states back."""
+    of_python = random.getstate()
+    of_numpy = np.random.get_state()
+    torch = sys.modules.get("torch")
+    of_torch = torch.get_rng_state() if torch else None
+
+    def restore() -> None:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
+        if torch:
+            torch.set_rng_state(of_torch)
+
+    return restore
 
 
 def positions() -> Positions:
