@@ -18,8 +18,8 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker, NackError, Unrouta
 from fluffle.broker.admin.session import NoAnswer, Session, open_session
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq import envelopes
+from fluffle.broker.rabbitmq.internals import bound_blocking
 from fluffle.broker.rabbitmq.letterbox import BOOKMARK
-from fluffle.broker.rabbitmq.pika_limits import bound
 from fluffle.broker.topology import Queue, Topology
 from fluffle.broker.transport import Envelope
 from fluffle.schemas.letters import MAX_LETTER_BYTES, Letter
@@ -110,7 +110,7 @@ class _Office:
         bookmark = secrets.token_hex(8)
         self.append(stream, Envelope(b"", BOOKMARK, bookmark))
         channel = self._channel
-        bound(channel._impl, MAX_LETTER_BYTES)
+        bound_blocking(channel, MAX_LETTER_BYTES)
         channel.basic_qos(prefetch_count=_AHEAD)
         has_read_all = False
         heard_at = time.monotonic()

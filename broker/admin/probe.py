@@ -14,6 +14,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.admin.session import NoAnswer, Session, count, open_session
+from fluffle.broker.rabbitmq.internals import server_properties
 from fluffle.broker.topology import Queue, Topology
 from fluffle.schemas.codec import MAX_MESSAGE_BYTES
 
@@ -110,7 +111,7 @@ def _look(session: Session, names: Topology) -> Probe:
     return Probe(
         where=session.where,
         user=user,
-        version=str(session.connection._impl.server_properties.get("version", "?")),
+        version=str(server_properties(session.connection).get("version", "?")),
         federation=exists,
         may_train=receives and (submits or not exists),
         may_lead=leads,

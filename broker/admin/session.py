@@ -19,7 +19,7 @@ from pika.exceptions import (
 from fluffle.broker.errors import BrokerUnreachable, PublishersBlocked
 from fluffle.broker.rabbitmq.connection import where_of
 from fluffle.broker.rabbitmq.explain import describe, refusal_of, root_cause
-from fluffle.broker.rabbitmq.pika_limits import Connection
+from fluffle.broker.rabbitmq.internals import Connection, abort, loop_of
 from fluffle.broker.rabbitmq.port import Settings
 from fluffle.broker.topology import Topology
 
@@ -79,15 +79,15 @@ class Session:
         if self.connection.is_open:
             with suppress(NoAnswer), self._in_time():
                 self.connection.close()
-        if self._useless and self.connection._impl._transport is not None:
-            self.connection._impl._transport.abort()
+        if self._useless:
+            abort(self.connection)
 
     @contextmanager
     def _in_time(self) -> Iterator[None]:
         """Limit the time of a call. pika waits forever, unless an exception ends its loop."""
         if self._useless:
             raise NoAnswer
-        loop = self.connection._impl.ioloop
+        loop = loop_of(self.connection)
         alarm = loop.call_later(ANSWER_S, self._give_up)
         try:
             yield

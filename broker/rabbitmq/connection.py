@@ -22,7 +22,7 @@ from fluffle.base.errors import UserError
 from fluffle.broker.errors import BrokerAway
 from fluffle.broker.rabbitmq.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.explain import describe, no_channels, refusal_of, root_cause
-from fluffle.broker.rabbitmq.pika_limits import Connection
+from fluffle.broker.rabbitmq.internals import Connection
 from fluffle.broker.rabbitmq.proxy import services
 
 _log = logging.getLogger(__name__)

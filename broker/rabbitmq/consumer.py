@@ -23,7 +23,7 @@ from pika.spec import Basic, BasicProperties
 
 from fluffle.broker.rabbitmq import envelopes
 from fluffle.broker.rabbitmq.connection import Link
-from fluffle.broker.rabbitmq.pika_limits import Assembler, Cut, bound
+from fluffle.broker.rabbitmq.internals import Assembler, Cut, bound
 from fluffle.broker.rabbitmq.robust_channel import Declares, RobustChannel
 from fluffle.broker.transport import Delivery, Envelope
 from fluffle.schemas.codec import MAX_MESSAGE_BYTES

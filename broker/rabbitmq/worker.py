@@ -15,6 +15,7 @@ from pika.channel import Channel
 from fluffle.broker.memory_queues import Newest, Order
 from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, STOOD_STILL_S, Parts, joined
 from fluffle.broker.rabbitmq.consumer import Consumer
+from fluffle.broker.rabbitmq.internals import socket_of
 from fluffle.broker.rabbitmq.letterbox import RabbitMQLetterbox
 from fluffle.broker.rabbitmq.models_in_parts import ModelsInParts
 from fluffle.broker.rabbitmq.port import Port, Settings
@@ -94,8 +95,7 @@ class RabbitMQWorkerPort(Port):
 
         def limit() -> None:
             if (connection := self._publishing.connection) is not None:
-                sock = connection._transport._sock
-                sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, rate)
+                socket_of(connection).setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, rate)
 
         self._publishing.attach(limit)
 

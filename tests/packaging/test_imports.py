@@ -25,7 +25,9 @@ def test_experiments_accept_exactly_the_engines_of_the_registry() -> None:
     assert DEFAULT.name == DEFAULT_ENGINE
 
 
-@pytest.mark.parametrize("name", ["keras_internals.py", "engines/tensorflow/internals.py"])
+@pytest.mark.parametrize(
+    "name", ["keras_internals.py", "engines/tensorflow/internals.py", "torch_internals.py"]
+)
 def test_private_names_of_a_library_are_used_in_one_file(name: str) -> None:
     home = ROOT / "worker" / name
     private = set(re.findall(r'(?<=[."])_[a-z]\w+', home.read_text(encoding="utf-8")))
@@ -34,3 +36,21 @@ def test_private_names_of_a_library_are_used_in_one_file(name: str) -> None:
     sources = [*(ROOT / "worker").rglob("*.py"), *(ROOT / "src").rglob("*.py")]
     users = {path.resolve() for path in sources if use.search(path.read_text(encoding="utf-8"))}
     assert users == {home.resolve()}
+
+
+@pytest.mark.parametrize(
+    ("names", "home"),
+    [
+        (r"\._impl\b|\._transport\b|\._sock\b", "broker/rabbitmq/internals.py"),
+        (r'"_message_id"|_registered_funcs|_update_client_manager', "flower/internals.py"),
+        (r"import unittest|from unittest", None),
+    ],
+)
+def test_private_names_of_pika_and_flower_are_used_in_one_file(
+    names: str, home: str | None
+) -> None:
+    package = ROOT / "src" / "fluffle"
+    folders = [package, *(link for link in package.iterdir() if link.is_symlink())]
+    sources = {path for folder in folders for path in folder.rglob("*.py")}
+    users = {path for path in sources if re.search(names, path.read_text(encoding="utf-8"))}
+    assert users == ({package / home} if home else set())

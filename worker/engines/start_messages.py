@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from fluffle.base.logs import WarnOnce
 from fluffle.worker.engines.cards import cards
 
 _log = logging.getLogger(__name__)
@@ -19,7 +20,7 @@ _NOT_LOADED = re.compile(r"Could not load dynamic library '([^']+)'")
 
 #: The libraries that TensorFlow has looked for in vain.
 missing_libraries: set[str] = set()
-_said: set[str] = set()
+_warn = WarnOnce(_log)
 
 
 def log_level() -> str:
@@ -45,6 +46,4 @@ def quiet_stderr() -> Iterator[None]:
 def _pass_on(text: str) -> None:
     missing_libraries.update(_NOT_LOADED.findall(text))
     for warning in _OF_A_CARD.findall(text):
-        if warning not in _said:
-            _said.add(warning)
-            _log.warning(warning)
+        _warn(warning)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, Generic, TypeVar
 
-from fluffle.base.logs import Lines
+from fluffle.base.logs import Lines, WarnOnce
 from fluffle.executors.errors import AtBreakpoint
 from fluffle.schemas import Plan
 from fluffle.worker.engines.hardware import device_in_use
@@ -48,7 +48,7 @@ class Reports:
     def __init__(self) -> None:
         #: The devices on which the slots have worked.
         self.devices: frozenset[str] = frozenset()
-        self._warned: set[str] = set()
+        self._warn = WarnOnce(_log)
         self._lock = threading.Lock()
 
     def take(self, done: Done[Any]) -> None:
@@ -57,14 +57,12 @@ class Reports:
             if done.device is not None and done.device not in self.devices:
                 self.devices |= {done.device}
             for warning in done.warnings:
-                if warning not in self._warned:
-                    self._warned.add(warning)
-                    _log.warning("%s", warning)
+                self._warn(warning)
 
     def forget_warnings(self) -> None:
         """Let the next run log its warnings again."""
         with self._lock:
-            self._warned.clear()
+            self._warn = WarnOnce(_log)
 
 
 def open_slot(make_trainer: MakeTrainer, is_elsewhere: bool = False) -> None:

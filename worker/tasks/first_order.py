@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from copy import deepcopy
 from inspect import getattr_static
@@ -10,8 +11,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.logs import WarnOnce
 from fluffle.worker.data.structure import leaves
-from fluffle.worker.tasks.warn_once import WarnOnce
+
+_log = logging.getLogger(__name__)
 
 
 class InFirstOrder:
@@ -25,7 +28,7 @@ class InFirstOrder:
         #: The first examples, and a copy of their targets, because the caller may change them.
         self._first: tuple[Any, list[NDArray[Any]]] | None = None
         self._differs = False
-        self._warn = WarnOnce()
+        self._warn = WarnOnce(_log, in_scripts=True)
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         kind = type(self._task)

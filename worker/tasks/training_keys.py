@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -9,10 +10,12 @@ from typing import Any
 
 from pydantic import PrivateAttr
 
+from fluffle.base.logs import WarnOnce
 from fluffle.schemas.table import idle_keys
 from fluffle.schemas.tables.schedules import Constant
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.worker.tasks.warn_once import WarnOnce
+
+_log = logging.getLogger(__name__)
 
 #: The table of the training that runs in this thread.
 OF_TURN: ContextVar[TrainingTable | None] = ContextVar("training", default=None)
@@ -52,7 +55,7 @@ class TrainingKeys:
         #: The table for code outside ``train``.
         self.outside_turns = _Watched.of(table, self._read_elsewhere)
         self._has_checked = False
-        self._warn = WarnOnce()
+        self._warn = WarnOnce(_log, in_scripts=True)
 
     @contextmanager
     def turn(self, version: int) -> Iterator[None]:

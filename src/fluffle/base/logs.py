@@ -15,7 +15,7 @@ import time
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Literal, TextIO
 
 from fluffle.base.terminal import written_for
@@ -263,3 +263,26 @@ def _write(file: TextIO, line: str) -> None:
     # One call, because print() writes the line break separately, and threads could mix lines.
     file.write(written_for(file, f"{line}\n"))
     file.flush()
+
+
+class WarnOnce:
+    """A function that logs each text only once.
+
+    in_scripts: whether a script that shows no log gets the text as a Python warning.
+    """
+
+    def __init__(
+        self, logger: logging.Logger, level: int = logging.WARNING, *, in_scripts: bool = False
+    ) -> None:
+        self._logger = logger
+        self._level = level
+        self._in_scripts = in_scripts
+        self._given: set[str] = set()
+
+    def __call__(self, text: str, prefix: str = "") -> None:
+        """prefix: precedes the text, but does not make it a new one."""
+        if text in self._given:
+            return
+        self._given.add(text)
+        with as_python_warnings() if self._in_scripts else nullcontext():
+            self._logger.log(self._level, "%s", prefix + text)

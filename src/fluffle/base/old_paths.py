@@ -41,6 +41,7 @@ MOVED = {
     "api.sweeps": "sweeps.sweep",
     "api.tables": "results.frames",
     "backup": "results.backup",
+    "broker.rabbitmq.pika_limits": "broker.rabbitmq.internals",
     "device_files": "config.device_files",
     "display": "monitor.display",
     "engine": "runner.choose_engine",

@@ -6,10 +6,10 @@ would be lost, while mods of the ClientApp still run.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Any
 
+from fluffle.flower.internals import parts_of
 from fluffle.schemas import UserError
 
 _STRATEGIES = ("DifferentialPrivacy", "DPFedAvg")
@@ -85,14 +85,14 @@ def _would_lose(strategy: Any) -> str:
 
 def check_client(client_app: Any) -> None:
     """Raises: UserError if the ClientApp takes part in Flower's secure aggregation."""
-    for part in _parts_of(client_app):
+    for part in parts_of(client_app):
         if _is_flowers(part, "secagg"):
             raise UserError(SECURE_AGGREGATION)
 
 
 def has_noisy_mod(client_app: Any) -> bool:
     """Returns whether the ClientApp has Flower's mod for local differential privacy."""
-    kinds = (kind for part in _parts_of(client_app) for kind in type(part).__mro__)
+    kinds = (kind for part in parts_of(client_app) for kind in type(part).__mro__)
     return any(_is_flowers(kind, "LocalDpMod") for kind in kinds)
 
 
@@ -105,19 +105,3 @@ def _is_flowers(definition: Any, *prefixes: str) -> bool:
     """Returns whether Flower defines this class or function, with one of these names' prefixes."""
     of_flower = str(getattr(definition, "__module__", "")).startswith("flwr.")
     return of_flower and getattr(definition, "__name__", "").startswith(prefixes)
-
-
-def _parts_of(client_app: Any) -> Iterator[Any]:
-    """Yields the ClientApp's functions and mods. Flower keeps the mods only in closures."""
-    waiting = [getattr(client_app, "_call", None)]
-    waiting += getattr(client_app, "_registered_funcs", {}).values()
-    seen: set[int] = set()
-    while waiting:
-        part = waiting.pop()
-        if not callable(part) or id(part) in seen:
-            continue
-        seen.add(id(part))
-        yield part
-        for cell in getattr(part, "__closure__", None) or ():
-            with suppress(ValueError):  # the variable has no value yet
-                waiting.append(cell.cell_contents)

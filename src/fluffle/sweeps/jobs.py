@@ -21,6 +21,7 @@ from fluffle.aggregator.ledger.disk import writing
 from fluffle.aggregator.ledger.provenance import code_change
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.run_context import RunContext
+from fluffle.base.logs import WarnOnce
 from fluffle.base.signals import stopping
 from fluffle.sweeps.archives import unpack
 from fluffle.sweeps.display import SweepDisplay
@@ -87,7 +88,7 @@ class _Dispatcher:
         self._running: dict[futures.Future[Ending], Cell] = {}
         #: The locks that this sweep holds, by the folders of their runs.
         self._locks: dict[str, FileLock] = {}
-        self._warned: set[str] = set()
+        self._warn = WarnOnce(_log)
 
     def stop(self) -> None:
         """Stop soon. A signal handler may call this method."""
@@ -175,9 +176,7 @@ class _Dispatcher:
     def _take(self, cell: Cell, ending: Ending) -> None:
         place = self._folder / cell.folder
         for warning in ending.warnings:
-            if warning not in self._warned:
-                self._warned.add(warning)
-                _log.warning("%s: %s", cell.folder, warning)
+            self._warn(warning, prefix=f"{cell.folder}: ")
         if ending.folder is not None:
             with writing(place):
                 unpack(ending.folder, place)

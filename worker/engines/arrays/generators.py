@@ -7,6 +7,7 @@ call of each method shows which kind of code it has.
 
 from __future__ import annotations
 
+import logging
 import random
 import sys
 from collections.abc import Callable, Iterator
@@ -19,9 +20,11 @@ from fluffle.base.generators import (
     positions,
     seeded,
 )
+from fluffle.base.logs import WarnOnce
 from fluffle.worker.engines.arrays.shared_model import kept_by, uses_keras, using_model_of
 from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.warn_once import WarnOnce
+
+_log = logging.getLogger(__name__)
 
 #: Libraries that add noise during a training. With a known seed, the noise could be removed.
 _NOISY_LIBRARIES = ("opacus", "tensorflow_privacy")
@@ -57,7 +60,7 @@ class Seeding:
         #: For each method that was called, the libraries whose generators it has used.
         self._used: dict[str, set[str]] = {}
         self._trainings = 0
-        self._warn = WarnOnce()
+        self._warn = WarnOnce(_log, in_scripts=True)
 
     @contextmanager
     def calling(self, method: str, seed: Callable[[], int] | None) -> Iterator[None]:

@@ -7,12 +7,15 @@ This shows only after the model's call, so such an evaluation is repeated with l
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
 from fluffle.base.generators import has_torch
+from fluffle.base.logs import WarnOnce
 from fluffle.schemas import UserError
 from fluffle.worker.engines.arrays.torch_watch import Calls, Watch
-from fluffle.worker.tasks.warn_once import WarnOnce
+
+_log = logging.getLogger(__name__)
 
 Metrics = dict[str, float]
 
@@ -26,7 +29,7 @@ class EvaluationMode:
         self._may_vary = may_vary
         #: The calls that the last evaluation needed corrected.
         self._calls: Calls = "without gradients"
-        self._warn = WarnOnce()
+        self._warn = WarnOnce(_log, in_scripts=True)
 
     def evaluated(self, evaluate: Callable[[], Metrics], has_statistics: bool) -> Metrics:
         """Returns the metrics of ``evaluate``, which may be called again. Raises: UserError.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -12,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.base.logs import WarnOnce
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.extras import checked_extras, extras_in
 from fluffle.schemas.messages import VALIDATION
@@ -32,10 +34,11 @@ from fluffle.worker.tasks.named_arrays import (
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.running_statistics import named_statistics, statistics_in
 from fluffle.worker.tasks.training_keys import TrainingKeys
-from fluffle.worker.tasks.warn_once import WarnOnce
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.message_size import check_fits
 from fluffle.worker.training.seeds import Streams
+
+_log = logging.getLogger(__name__)
 
 #: The prefix of the task's own arrays in a client's state.
 _OWN = "own"
@@ -53,7 +56,7 @@ class _Shared:
     keys: TrainingKeys
     seeding: Seeding
     mode: EvaluationMode
-    warn: WarnOnce = field(default_factory=WarnOnce)
+    warn: WarnOnce = field(default_factory=lambda: WarnOnce(_log, in_scripts=True))
 
 
 def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:

@@ -11,12 +11,12 @@ import logging
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache
 
 import keras
 import tensorflow as tf
 
 from fluffle.base.errors import printable
+from fluffle.base.logs import WarnOnce
 from fluffle.worker.aliases import Graph, Nested, Tensor
 from fluffle.worker.engines.tensorflow.batches import Batches, size_of
 from fluffle.worker.engines.tensorflow.gpu import gpu_in_use
@@ -25,6 +25,7 @@ from fluffle.worker.engines.tensorflow.xla_trial import xla_failure
 from fluffle.worker.keras_internals import layers_of
 
 _log = logging.getLogger(__name__)
+_say_once = WarnOnce(_log, logging.INFO)
 
 #: The operations that read a variable and do not change it.
 _READING = ("ReadVariableOp", "ResourceGather", "VariableShape")
@@ -53,7 +54,7 @@ class GpuStep:
         if not obstacle and gpu_in_use() is not None and (failure := xla_failure()):
             obstacle = f"XLA fails on this machine ({printable(failure, 200)})"
         if obstacle:
-            _say_once(obstacle)
+            _say_why_plain(obstacle)
             return
         compiled = tf.function(lambda *inputs: self.plain(*inputs), jit_compile=True)
         changed = _changed_by(self.plain)
@@ -64,7 +65,7 @@ class GpuStep:
             full(batch, tf.constant(0.0)).numpy()
             self.full = full
         except tf.errors.OpError as error:
-            _say_once(f"XLA cannot compile the step ({_cause(error)})")
+            _say_why_plain(f"XLA cannot compile the step ({_cause(error)})")
         finally:
             for (handle, _), value in zip(changed, before, strict=True):
                 tf.raw_ops.AssignVariableOp(resource=handle, value=value)
@@ -157,6 +158,5 @@ def _cause(error: tf.errors.OpError) -> str:
     return printable(causes[0], 300)
 
 
-@cache
-def _say_once(reason: str) -> None:
-    _log.info(f"Steps run on the GPU without XLA, which may be slower, because {reason}.")
+def _say_why_plain(reason: str) -> None:
+    _say_once(f"Steps run on the GPU without XLA, which may be slower, because {reason}.")

@@ -10,7 +10,7 @@ The model's own ``test_step`` is used in evaluations.
 from __future__ import annotations
 
 import logging
-from functools import cache, cached_property
+from functools import cached_property
 from typing import Any
 
 import keras
@@ -18,6 +18,7 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
+from fluffle.base.logs import WarnOnce
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.aliases import Graph, Nested, Tensor, Variable
 from fluffle.worker.engines.tensorflow.epochs import order_of
@@ -35,6 +36,7 @@ from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose
 
 _log = logging.getLogger(__name__)
+_warn = WarnOnce(_log)
 NO_STREAM = "a model with its own train_step() or test_step() cannot train on a StreamedTask"
 
 
@@ -65,7 +67,10 @@ class OwnStepTrainer(Trainer):
                         f"training.{key} cannot be used with a model's own train_step(). Remove "
                         "this key."
                     )
-            _say_once(type(self._model).__name__)
+            _warn(
+                f"{type(self._model).__name__}.train_step() is called once for each batch, which "
+                "is slower than Fluffle's compiled training loop"
+            )
 
     def _measure(self, weights: Tensor, part: str, indices: NDArray[np.int32]) -> dict[str, float]:
         if not has_own(self._model, "test_step"):
@@ -145,12 +150,3 @@ def optimizers_of(model: keras.Model) -> list[keras.Optimizer]:
 def _batches(indices: Any, size: int, whole: bool) -> list[Any]:
     batches = [indices[i : i + size] for i in range(0, len(indices), size)]
     return [batch for batch in batches if len(batch) == size] if whole else batches
-
-
-@cache
-def _say_once(name: str) -> None:
-    _log.warning(
-        "%s.train_step() is called once for each batch, which is slower than Fluffle's compiled "
-        "training loop",
-        name,
-    )

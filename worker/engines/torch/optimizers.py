@@ -18,6 +18,7 @@ from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.engines.torch.tensors import array_of, tensor_of
+from fluffle.worker.torch_internals import add_to_each
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.seeds import Purpose, optimizer_group
 
@@ -122,7 +123,7 @@ class LocalOptimizer:
         self._steps += 1
         if self._inner is None:
             if parameters:
-                torch._foreach_add_(parameters, [one.grad for one in parameters], alpha=-rate)
+                add_to_each(parameters, [one.grad for one in parameters], -rate)
             return
         for group in self._inner.param_groups:
             group["lr"] = rate

@@ -29,6 +29,7 @@ from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.tensors import array_of, assign, view_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
 from fluffle.worker.tasks.torch.task import TorchTask
+from fluffle.worker.torch_internals import buffers_of
 from fluffle.worker.training.travel import Group, Travel, grouped
 
 _CPU = torch.device("cpu")
@@ -182,8 +183,8 @@ def _attributes_of(model: nn.Module) -> Iterator[dict[str, Any]]:
     """Yields the dicts in which the layers have their plain attributes and their buffers."""
     for module in model.modules():
         yield vars(module)
-        buffers = vars(module).get("_buffers")  # ``named_buffers`` leaves out those that are None
-        if isinstance(buffers, dict):
+        buffers = buffers_of(module)  # ``named_buffers`` leaves out those that are None
+        if buffers is not None:
             yield buffers
 
 

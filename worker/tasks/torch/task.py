@@ -26,6 +26,7 @@ from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
 from fluffle.worker.tasks.torch.description import described, is_module
+from fluffle.worker.torch_internals import has_hooks
 
 if TYPE_CHECKING:
     from torch import nn
@@ -229,7 +230,7 @@ def _copy_of(model: Any) -> nn.Module:
     for key, parameter in model.named_parameters():
         has_values = not getattr(parameter, "materialize", None) and parameter.numel() > 0
         place = parameter.data_ptr() if has_values else key
-        if place in places or getattr(parameter, "_backward_hooks", None):
+        if place in places or has_hooks(parameter):
             lost = "its shared memory" if place in places else "its hook"
             raise UserError(
                 f"in a copy of the model, {key} would lose {lost}. Give torch_task a function that "

@@ -13,6 +13,7 @@ from typing import Any
 from fluffle.flower.grid.post import Post, Turn
 from fluffle.flower.grid.rounds import Rounds
 from fluffle.flower.grid.together import wait_with_others
+from fluffle.flower.internals import is_watching_nodes, set_message_id
 from fluffle.flower.nodes import client_of, node_of
 from fluffle.flower.releases import Error, ErrorCode, Grid, Message, Run
 from fluffle.flower.wire import message_of
@@ -92,7 +93,7 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
     def get_node_ids(self) -> list[int]:
         """Returns the ids of the nodes. Under the virtual clock, absent devices are left out."""
         # This thread of Flower asks at real times, which must not change a simulation.
-        is_watcher = "_update_client_manager" in threading.current_thread().name
+        is_watcher = is_watching_nodes()
         if self._hides_absent and not is_watcher:
             now = self.post.now()
             self._listed = [node_of(c) for c in self._clients if self.post.next_there(c) <= now]
@@ -206,7 +207,7 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
             reply = _reply_to(message)
             self._rounds.closed(message.turn, reply)
             if reply is not None:
-                vars(reply.metadata)["_message_id"] = f"reply-{one}"
+                set_message_id(reply.metadata, f"reply-{one}")
                 replies.append(reply)
         return replies
 

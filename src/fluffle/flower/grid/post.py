@@ -24,6 +24,7 @@ from typing import Any
 from fluffle.flower.grid.couriers import Answer, Courier, Errand
 from fluffle.flower.grid.journal import Entry
 from fluffle.flower.grid.run_folder import RunFolder
+from fluffle.flower.internals import set_message_id
 from fluffle.flower.nodes import client_of
 from fluffle.flower.wire import digest_of, tensors_of
 from fluffle.schemas import Plan, Tensors
@@ -112,7 +113,7 @@ class Post:
         kind = about.message_type.partition(".")[0]
         with self._lock:
             self._turns += 1
-            vars(about)["_message_id"] = str(self._turns)  # Flower offers no other way
+            set_message_id(about, str(self._turns))
             outcome = None
             if kind not in OBSERVING:
                 self._turns_on_devices += 1

@@ -11,9 +11,9 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
-from unittest.mock import patch
 
 from fluffle.flower.generators import is_alone
+from fluffle.flower.internals import replace_member
 
 _READINGS = ("time", "monotonic", "perf_counter")
 #: The shortest duration. No two readings of the time are equal, because apps divide by durations.
@@ -73,4 +73,4 @@ class VirtualTime:
             if module_name.partition(".")[0] in packages:
                 for name, value in list(vars(module).items()):
                     if id(value) in ours:
-                        stack.enter_context(patch.object(module, name, ours[id(value)]))
+                        replace_member(stack, module, name, ours[id(value)])

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
-from unittest.mock import patch
 
 from fluffle.flower.grid.interface import FluffleGrid
 from fluffle.flower.grid.together import CONCURRENT
 from fluffle.flower.grid.virtual_time import VirtualTime
+from fluffle.flower.internals import replace_member
 from fluffle.flower.releases import Server, SimpleClientManager, strategy_utils
 
 #: How often a client manager with a time limit looks for nodes.
@@ -40,7 +40,7 @@ def on_the_clock(grid: FluffleGrid, places: Collection[str]) -> Iterator[None]:
             (SimpleClientManager, "wait_for", wait_for),
             (strategy_utils, "sleep", lambda seconds: grid.wait_for_another_node()),
         ):
-            stack.enter_context(patch.object(owner, name, ours))
+            replace_member(stack, owner, name, ours)
         if grid.post.is_virtual:
             VirtualTime(grid.post.now, grid.sleep).put_into(places, stack)
         yield

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 
 from fluffle.flower.grid.interface import fatal
 from fluffle.flower.grid.rounds import Rounds
 from fluffle.flower.grid.run_folder import RunFolder
+from fluffle.flower.internals import replace_member
 from fluffle.flower.metrics import with_loss
 from fluffle.flower.privacy import private_part
 from fluffle.flower.releases import ArrayRecord, OlderStrategy, Parameters, Server, Strategy
@@ -171,7 +171,7 @@ def _wrap_family(stack: ExitStack, base: Any, watches: dict[str, Watch]) -> None
         for name, watch in watches.items():
             method = inspect.getattr_static(kind, name, None)
             if inspect.isfunction(method) and getattr(method, _WATCHED, None) is not method:
-                stack.enter_context(patch.object(kind, name, _wrapped(method, watch)))
+                replace_member(stack, kind, name, _wrapped(method, watch))
         for subclass in kind.__subclasses__():
             wrap(subclass)
 
@@ -180,7 +180,7 @@ def _wrap_family(stack: ExitStack, base: Any, watches: dict[str, Watch]) -> None
         wrap(kind)
 
     wrap(base)
-    stack.enter_context(patch.object(base, "__init_subclass__", classmethod(on_subclass)))
+    replace_member(stack, base, "__init_subclass__", classmethod(on_subclass))
 
 
 def _wrapped(method: Callable[..., Any], watch: Watch) -> Callable[..., Any]:

@@ -6,10 +6,10 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
-from unittest.mock import patch
 
 from fluffle.flower.apps import load, naming
 from fluffle.flower.generators import alone
+from fluffle.flower.internals import replace_member
 from fluffle.flower.nodes import Nodes, server_context
 from fluffle.flower.privacy import SECURE_AGGREGATION, is_secure_workflow
 from fluffle.flower.releases import DefaultWorkflow, FedAvg, Strategy
@@ -101,11 +101,11 @@ def _intercepted(app: Any, grid: ListOfNodes, begin: Callable[[Started], Any]) -
 
     flower = sys.modules[type(app).__module__]
     with ExitStack() as stack:
-        stack.enter_context(patch.object(flower, "start_grid", start_grid))
-        stack.enter_context(patch.object(DefaultWorkflow, "__call__", run_workflow))
+        replace_member(stack, flower, "start_grid", start_grid)
+        replace_member(stack, DefaultWorkflow, "__call__", run_workflow)
         for kind in (Strategy, *_below(Strategy)):
             if "start" in vars(kind):
-                stack.enter_context(patch.object(kind, "start", start))
+                replace_member(stack, kind, "start", start)
         yield
 
 

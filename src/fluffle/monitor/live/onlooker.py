@@ -19,6 +19,7 @@ from fluffle.broker import AccessRefused
 from fluffle.broker.admin.permissions import WATCHED
 from fluffle.broker.admin.session import Session, open_session
 from fluffle.broker.rabbitmq.address import alternatives, parameters_of
+from fluffle.broker.rabbitmq.internals import server_properties
 from fluffle.broker.rabbitmq.token import is_over
 from fluffle.broker.topology import Topology
 from fluffle.monitor.live.reading import curves_of, for_page
@@ -124,7 +125,7 @@ class Onlooker:
             self._stop.wait(pause)
 
     def _watch(self, session: Session) -> None:
-        properties = session.connection._impl.server_properties
+        properties = server_properties(session.connection)
         self._say("there", "", str(properties.get("version", "?")), session.user)
         reads = self._subscribe(session)
         over = False  # if True, the loop reconnects with the newest token

@@ -13,9 +13,10 @@ from matplotlib.figure import Figure
 from matplotlib.ft2font import FT2Font
 from matplotlib.text import Text
 
-from fluffle.base.logs import silenced
+from fluffle.base.logs import WarnOnce, silenced
 
 _log = logging.getLogger(__name__)
+_warn = WarnOnce(_log)
 
 #: Matplotlib includes this font.
 FONT = "DejaVu Sans"
@@ -35,7 +36,11 @@ def choose_fonts(figure: Figure) -> None:
             continue
         label.set_fontfamily(families_for(text))
         if any(not character.isascii() and _family_with(character) is None for character in text):
-            _warn_once()
+            _warn(
+                "No installed font has all characters of the names in this figure, so PDF and PNG "
+                "files show boxes. Install a font for these characters, such as Noto Sans CJK for "
+                "Chinese."
+            )
 
 
 @contextmanager
@@ -45,14 +50,6 @@ def without_glyph_warnings() -> Iterator[None]:
     with warnings.catch_warnings(), silenced(logging.getLogger(font_manager.__name__)):
         warnings.filterwarnings("ignore", r"Glyph \d+ .* missing from")
         yield
-
-
-@cache
-def _warn_once() -> None:
-    _log.warning(
-        "No installed font has all characters of the names in this figure, so PDF and PNG files "
-        "show boxes. Install a font for these characters, such as Noto Sans CJK for Chinese."
-    )
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Makes pika safe against hostile messages.
+"""Every private name of pika that Fluffle uses. Most make pika safe against hostile messages.
 
 pika decodes a sender's properties without limits. The connection ends if a header contains NaN, a
 date after the year 9999, or lists with a thousand levels. The broker then delivers the same message
@@ -10,10 +10,13 @@ hash of a body that is too long.
 from __future__ import annotations
 
 import hashlib
+import socket
 import struct
+from typing import Any
 
 import pika
 from pika import frame, spec
+from pika.adapters.blocking_connection import BlockingChannel
 from pika.channel import Channel, ContentFrameAssembler
 
 from fluffle.broker.rabbitmq.proxy import services
@@ -101,6 +104,34 @@ def bound(channel: Channel, limit: int) -> Assembler:
     assembler = Assembler(limit)
     channel._content_assembler = assembler
     return assembler
+
+
+def bound_blocking(channel: BlockingChannel, limit: int) -> None:
+    """As ``bound``, for a channel of a ``BlockingConnection``."""
+    bound(channel._impl, limit)
+
+
+def server_properties(connection: pika.BlockingConnection) -> dict[str, Any]:
+    """Returns what the broker has said about itself, such as its version."""
+    properties: dict[str, Any] = connection._impl.server_properties
+    return properties
+
+
+def loop_of(connection: pika.BlockingConnection) -> Any:
+    """Returns the loop in which the connection's calls wait."""
+    return connection._impl.ioloop
+
+
+def abort(connection: pika.BlockingConnection) -> None:
+    """Close the connection's socket, if it still has one, without a word to the broker."""
+    if connection._impl._transport is not None:
+        connection._impl._transport.abort()
+
+
+def socket_of(connection: Connection) -> socket.socket:
+    """Returns the socket of an open connection."""
+    found: socket.socket = connection._transport._sock
+    return found
 
 
 def _bare_header(data: bytes) -> tuple[int, frame.Header] | None:
