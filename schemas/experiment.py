@@ -20,6 +20,7 @@ from pydantic.functional_validators import ModelWrapValidatorHandler
 from fluffle.schemas.consistency import check_consistent
 from fluffle.schemas.stored import of_earlier
 from fluffle.schemas.table import (
+    STORED,
     Fraction,
     MayChange,
     NoEffect,
@@ -28,7 +29,7 @@ from fluffle.schemas.table import (
     Table,
     idle_keys,
 )
-from fluffle.schemas.tables.aggregation import STORED, Aggregation, keeps_fedbuff
+from fluffle.schemas.tables.aggregation import Aggregation, keeps_fedbuff
 from fluffle.schemas.tables.data import VALIDATION, PartitionTable, TaskTable
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.participation import LONGEST_TURN_S, ParticipationTable

@@ -13,7 +13,7 @@ from fluffle.schemas.table import Range, Table
 from fluffle.schemas.tables.algorithms import Asks, asked_of_clients, state_of
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.schemas.tables.secure import SecurePlan, secure_plan
+from fluffle.schemas.tables.secure import SecurePlan, run_scale
 from fluffle.schemas.tables.steps import Steps, remembers
 from fluffle.schemas.tables.training import TrainingTable, WeightsTable
 
@@ -138,3 +138,22 @@ class Plan(Table):
     def admits(self, client: str) -> bool:
         """Returns whether this site may take part."""
         return client in (self.residents or "").split()
+
+
+def secure_plan(experiment: Experiment, own_key: str | None) -> SecurePlan | None:
+    """Returns the part of the plan that tells clients how to mask their updates.
+
+    own_key: the public key of the run's own helper, if it has one.
+    """
+    table = experiment.secure_aggregation
+    key = None if table is None else table.helper_key or own_key
+    if table is None or key is None:
+        return None
+    return SecurePlan(
+        helper_key=key,
+        min_clients=table.min_clients,
+        max_weight=table.max_weight,
+        max_value=table.max_value,
+        scale=run_scale(table, experiment.quorum),
+        signed=True if table.signing_keys else None,
+    )

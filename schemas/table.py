@@ -15,6 +15,9 @@ from pydantic import (
     model_serializer,
 )
 
+#: pydantic's validation context for experiments that this release or an earlier one has stored.
+STORED = "stored"
+
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 NonNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Fraction = Annotated[float, Field(gt=0, le=1)]

@@ -137,7 +137,7 @@ from fluffle.schemas import (
     UnmaskRequest,
 )
 from fluffle.schemas.codec import one_line
-from fluffle.schemas.decisions import UPDATES
+from fluffle.schemas.consistency.decisions import UPDATES
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.site_metrics import EVALUATOR, is_mean, site_of, yardstick_of
 from fluffle.schemas.tables.aggregation import CustomParameters

@@ -12,7 +12,7 @@ from fluffle.aggregator.mechanisms.banded import BandedMf
 from fluffle.aggregator.mechanisms.base import Mechanism
 from fluffle.plugins.registry import MECHANISM, guarded
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.tables.privacy import separation_of
+from fluffle.schemas.tables.participation import separation_of
 
 
 class Gaussian:
@@ -38,7 +38,7 @@ def column_of(experiment: Experiment, code: Path | None = None) -> tuple[float, 
     name = table.mechanism
     versions = experiment.experiment.versions
     made = MECHANISM.make(name, table.parameters, code or Path())
-    separation = separation_of(experiment)
+    separation = separation_of(experiment.participation)
     found = guarded(f"mechanism {name}", made, lambda: list(made.column(versions, separation)))
     column = np.array(found, np.float64)
     if not (column.ndim == 1 and len(column) and np.isfinite(column).all()):

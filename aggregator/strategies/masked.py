@@ -77,7 +77,7 @@ class Masked(Wrapper):
             getattr(aggregation, "s", constant),
             experiment.admission.max_examples if by_examples else None,
             table.max_weight,
-            run_scale(experiment),
+            run_scale(experiment.secure_aggregation, experiment.quorum),
             bool(table.signing_keys),
             any(isinstance(step, Noise) for step in experiment.update or ()),
         )

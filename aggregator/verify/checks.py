@@ -19,8 +19,8 @@ from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.triggers.base import Held
 from fluffle.plugins.registry import TRIGGER
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, decode
-from fluffle.schemas.decisions import UPDATES, own_one
-from fluffle.schemas.tables.privacy import separation_of
+from fluffle.schemas.consistency.decisions import UPDATES, own_one
+from fluffle.schemas.tables.participation import separation_of
 
 Check = Callable[[LedgerReader, Experiment], Iterator[str]]
 
@@ -232,7 +232,7 @@ def clients_keep_their_distance(ledger: LedgerReader, experiment: Experiment) ->
     """
     if experiment.participation.selection != "min-separation":
         return
-    least = separation_of(experiment)
+    least = separation_of(experiment.participation)
     last = dict[str, int]()
     rows = ledger.query(
         "SELECT client, version FROM updates WHERE version > 0 ORDER BY version, position"

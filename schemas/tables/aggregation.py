@@ -13,6 +13,7 @@ from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo
 from fluffle.plugins.registry import STRATEGY
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas.table import (
+    STORED,
     Fraction,
     KeywordArguments,
     MayChange,
@@ -24,9 +25,6 @@ from fluffle.schemas.table import (
 
 if TYPE_CHECKING:
     from fluffle.schemas.experiment import Experiment
-
-#: pydantic's validation context for experiments that this release or an earlier one has stored.
-STORED = "stored"
 
 
 def _is_raised(before: int | None, now: int | None) -> bool:

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, ValidationInfo, model_validator
 
 from fluffle.schemas.table import (
+    STORED,
     Fraction,
     MayChange,
     NoEffect,
@@ -18,7 +19,6 @@ from fluffle.schemas.table import (
     Positive,
     Range,
 )
-from fluffle.schemas.tables.aggregation import STORED
 from fluffle.schemas.tables.device_tables import HardwareTable, Trace, may_replace
 
 #: The settings of each ``devices.preset``.

@@ -78,3 +78,11 @@ class ParticipationTable(Table):
     #: and messages from other users are rejected. none: senders are not verified; use this if all
     #: processes share one user on the broker. Default: broker if there are sites, else none.
     identity: Literal["broker", "none"] | None = None
+
+
+def separation_of(table: ParticipationTable) -> int:
+    """Returns b: in any b consecutive versions, each client has at most one counted update."""
+    if table.selection != "min-separation":
+        return 1
+    separation = (table.selection_parameters or {}).get("separation", 1)
+    return separation if isinstance(separation, int) else 1

@@ -1,19 +1,13 @@
-"""`[privacy]`: central differential privacy for clients, and which other settings it allows."""
+"""`[privacy]`: central differential privacy for clients."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
 from fluffle.plugins.registry import MECHANISM
 from fluffle.schemas.table import Fraction, KeywordArguments, NoEffect, OnlyWith, Positive, Table
-
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
-
-#: Selections that depend on the clients' data, for example on their losses.
-BY_DATA = ("power-of-choice", "oort")
 
 
 class PrivacyTable(Table):
@@ -74,55 +68,3 @@ class PrivacyTable(Table):
         if self.sampling and self.mechanism != "gaussian":
             raise ValueError("privacy.sampling = 'poisson' needs privacy.mechanism = 'gaussian'")
         return self
-
-
-def check_privacy(experiment: Experiment, stored: bool) -> None:
-    """Raises: ValueError if ``[privacy]`` does not fit the rest of the experiment."""
-    table = experiment.privacy
-    if table is None:
-        return
-    if not stored:
-        MECHANISM.check_name("privacy.mechanism", table.mechanism)
-    participation = experiment.participation
-    if participation.selection in BY_DATA:
-        raise ValueError(
-            f"participation.selection = {participation.selection!r} depends on the clients' data, "
-            "which [privacy] does not allow: choose uniform or min-separation"
-        )
-    if table.mechanism == "banded-mf" and separation_of(experiment) < 2:
-        raise ValueError(
-            "privacy.mechanism = 'banded-mf' needs participation.selection = 'min-separation'. "
-            "Set selection_parameters.separation to the number of bands, 2 or more"
-        )
-    if table.sampling:
-        _check_sampling(experiment)
-
-
-def separation_of(experiment: Experiment) -> int:
-    """Returns b: in any b consecutive versions, each client has at most one counted update."""
-    table = experiment.participation
-    if table.selection != "min-separation":
-        return 1
-    separation = (table.selection_parameters or {}).get("separation", 1)
-    return separation if isinstance(separation, int) else 1
-
-
-def _check_sampling(experiment: Experiment) -> None:
-    participation = experiment.participation
-    aggregation = experiment.aggregation
-    wrong = {
-        "with participation.mode = 'cohort'": participation.mode != "cohort",
-        "with participation.over_selection = 1": participation.over_selection > 1,
-        "without aggregation.quorum": aggregation.quorum is not None,
-        "with aggregation.on_deadline = 'step'": aggregation.on_deadline != "step",
-        "with participation.selection = 'uniform'": participation.selection != "uniform",
-        "without participation.residents": bool(experiment.residents),
-        "without aggregation.deterministic": aggregation.deterministic,
-        "with participation.sampling_rate below 1": participation.sampling_rate == 1,
-    }
-    for needed, missing in wrong.items():
-        if missing:
-            raise ValueError(
-                f"privacy.sampling = 'poisson' works only {needed}, because each version must use "
-                "the updates of exactly the selected clients"
-            )

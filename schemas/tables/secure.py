@@ -7,15 +7,11 @@ docs/secure-aggregation.md lists what each party can see.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
 from fluffle.schemas.table import Arguments, MayChange, Positive, Table
-from fluffle.schemas.tables.aggregation import strategies
-
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
 
 #: The kinds of ``[[update]]`` steps that need not be reversed before updates are added up.
 ADDITIVE = ("clip", "noise")
@@ -84,98 +80,11 @@ def scale_of(table: SecureTable, quorum: int) -> float:
     return scale if math.ceil(scale * table.max_value) <= most else scale / 2
 
 
-def run_scale(experiment: Experiment) -> float:
+def run_scale(table: SecureTable | None, quorum: int) -> float:
     """Returns the factor by which this run multiplies values before it rounds them to whole
     numbers (``scale_of``). Clients and the aggregator use the same factor.
     """
-    table = experiment.secure_aggregation
     assert table is not None
     # The default quorum grows to three as sites join. Use three from the start, so that updates
     # that were sent before a site joined can still be decoded.
-    return scale_of(table, max(experiment.quorum, 3))
-
-
-def secure_plan(experiment: Experiment, own_key: str | None) -> SecurePlan | None:
-    """Returns the part of the plan that tells clients how to mask their updates.
-
-    own_key: the public key of the run's own helper, if it has one.
-    """
-    table = experiment.secure_aggregation
-    key = None if table is None else table.helper_key or own_key
-    if table is None or key is None:
-        return None
-    return SecurePlan(
-        helper_key=key,
-        min_clients=table.min_clients,
-        max_weight=table.max_weight,
-        max_value=table.max_value,
-        scale=run_scale(experiment),
-        signed=True if table.signing_keys else None,
-    )
-
-
-def check_secure(experiment: Experiment) -> None:
-    """Raises: ValueError if ``[secure_aggregation]`` does not fit the rest of the experiment."""
-    table = experiment.secure_aggregation
-    if table is None:
-        return
-    aggregation = experiment.aggregation
-    name = experiment.aggregation.strategy
-    able = [one for one, keys in strategies().items() if keys.linear]
-    if name not in able:
-        raise ValueError(
-            f"secure_aggregation does not work with {name}. Choose a strategy that needs only the "
-            f"sum of updates: {', '.join(able)}"
-        )
-    if experiment.privacy is not None:
-        raise ValueError(
-            "with [privacy], the aggregator limits the length of each update, but with "
-            "[secure_aggregation] the aggregator sees only the sum of all updates. Remove "
-            "[privacy], and set [[update]] so that clients clip their updates and add noise"
-        )
-    if table.signing_keys is not None:
-        if experiment.task.clients:
-            raise ValueError(
-                "secure_aggregation.signing_keys work only with sites, because simulated clients "
-                "have no keys of their own: set task.clients = 0"
-            )
-        for name in experiment.residents:
-            if name not in table.signing_keys:
-                raise ValueError(
-                    f"secure_aggregation.signing_keys has no key for the site {name}: to "
-                    "print the key, run `fluffle site check` at the site"
-                )
-    for step in experiment.update or ():
-        if step.kind not in ADDITIVE:
-            raise ValueError(
-                f"secure_aggregation adds up the updates, but the results of [[update]] "
-                f"{step.kind} cannot be added up: use only {' and '.join(ADDITIVE)}"
-            )
-    needed = {
-        "admission.norm_factor = 0, because the length of an update is not visible": (
-            experiment.admission.norm_factor != 0
-        ),
-        "aggregation.keep_updates = false, because masked updates cannot be replayed": (
-            aggregation.keep_updates
-        ),
-        "aggregation.trigger = 'updates', because the number of updates in a sum must be fixed": (
-            aggregation.trigger != "updates"
-        ),
-        (
-            "admission.max_examples = 1000000 or less, because weighting = 'examples': set "
-            "max_examples to the largest number of examples of any client"
-        ): (
-            getattr(aggregation, "weighting", "uniform") == "examples"
-            and experiment.admission.max_examples > 1_000_000
-        ),
-        f"aggregation.quorum = {table.min_clients} or more, because the helper unmasks only sums "
-        "of at least min_clients clients": (experiment.quorum < table.min_clients),
-    }
-    for what, missing in needed.items():
-        if missing:
-            raise ValueError(f"secure_aggregation needs {what}")
-    if run_scale(experiment) * table.max_value < COARSEST:
-        raise ValueError(
-            "secure_aggregation cannot add up so many weighted values: choose a smaller "
-            "secure_aggregation.max_weight or aggregation.quorum"
-        )
+    return scale_of(table, max(quorum, 3))

@@ -31,7 +31,8 @@ from fluffle.schemas.masking import (
     set_digest,
     unseal,
 )
-from fluffle.schemas.tables.secure import CAPACITY, SecureTable, scale_of, secure_plan
+from fluffle.schemas.plan import secure_plan
+from fluffle.schemas.tables.secure import CAPACITY, SecureTable, scale_of
 from fluffle.schemas.tensors import spec
 
 GOLDEN = json.loads((Path(__file__).parent / "golden_masks" / "vectors.json").read_text())

@@ -74,7 +74,7 @@ def is_fine(experiment: Experiment) -> bool:
     found = clipped_and_noisy(experiment)
     assert table is not None
     assert found is not None
-    return found[1] * run_scale(experiment) >= FINEST * table.max_weight
+    return found[1] * run_scale(table, experiment.quorum) >= FINEST * table.max_weight
 
 
 def multipliers(ledger: LedgerReader, experiment: Experiment) -> list[float]:

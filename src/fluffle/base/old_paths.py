@@ -68,6 +68,7 @@ MOVED = {
     "schemas.aggregation": "schemas.tables.aggregation",
     "schemas.algorithms": "schemas.tables.algorithms",
     "schemas.data": "schemas.tables.data",
+    "schemas.decisions": "schemas.consistency.decisions",
     "schemas.device_tables": "schemas.tables.device_tables",
     "schemas.devices": "schemas.tables.devices",
     "schemas.participation": "schemas.tables.participation",

@@ -13,7 +13,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from fluffle.base.durations import seconds_unit
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
-from fluffle.sweeps.plan import Cell, SweepPlan
+from fluffle.sweeps.cell import Cell
+from fluffle.sweeps.plan import SweepPlan
 from fluffle.sweeps.standings import has_ended, reason_of, status_of
 
 _log = logging.getLogger(__name__)

@@ -19,10 +19,10 @@ import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from filelock import FileLock
 
@@ -32,10 +32,8 @@ from fluffle.aggregator.strategies.scores import score_of
 from fluffle.base.durable import replace_file
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
+from fluffle.sweeps.cell import Cell
 from fluffle.sweeps.standings import DONE, status_of
-
-if TYPE_CHECKING:
-    from fluffle.sweeps.plan import Cell
 
 SCORES = "halving.json"
 _MINUTE_S = 60.0
@@ -209,7 +207,7 @@ class Ladder:
         behind = sum(len(cells) for _, there in walked[:-1] for cells in there)
         seeds = len(self._settings[0])
         ahead = seeds * sum(count for _, count in self._rungs[len(walked) :]) if alive else 0
-        here = [cell.limited(self._halving, limit) for cells in alive for cell in cells]
+        here = [self._limited(cell, limit) for cells in alive for cell in cells]
         return Stage(behind, here, ahead)
 
     def stopped_at(self) -> dict[str, str]:
@@ -249,6 +247,11 @@ class Ladder:
         if kept != stored:
             self._write(kept)
 
+    def _limited(self, cell: Cell, limit: float) -> Cell:
+        """Returns a copy of a run that ends at ``limit``, a rung of the halving."""
+        experiment = self._halving.limited(cell.resolved.experiment, limit)
+        return replace(cell, resolved=replace(cell.resolved, experiment=experiment))
+
     def _walk(self) -> Iterator[tuple[float, list[list[Cell]]]]:
         """Yields each rung with its settings, up to the first rung that has no scores yet."""
         alive = self._settings
@@ -261,7 +264,7 @@ class Ladder:
     def _missing(self, limit: float, alive: list[list[Cell]]) -> list[Cell]:
         known = self._scores(limit)
         missing = [cell for cells in alive for cell in cells if cell.folder not in known]
-        return [cell.limited(self._halving, limit) for cell in missing]
+        return [self._limited(cell, limit) for cell in missing]
 
     def _scores(self, limit: float) -> Scores:
         return dict(self._stored().get(f"{limit:g}", {}))

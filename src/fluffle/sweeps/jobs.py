@@ -24,9 +24,10 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base.logs import WarnOnce
 from fluffle.base.signals import stopping
 from fluffle.sweeps.archives import unpack
+from fluffle.sweeps.cell import Cell
 from fluffle.sweeps.display import SweepDisplay
 from fluffle.sweeps.halving import score
-from fluffle.sweeps.plan import Cell, SweepPlan
+from fluffle.sweeps.plan import SweepPlan
 from fluffle.sweeps.runs import Ending
 from fluffle.sweeps.standings import FAILED, has_ended, has_failed
 from fluffle.sweeps.venues import PAUSED, Here, Venue

@@ -27,6 +27,7 @@ from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.stored import BEGUN, began_earlier
 from fluffle.schemas.tables.data import VALIDATION
+from fluffle.sweeps.cell import Cell, Settings, label_of
 from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting
 from fluffle.sweeps.standings import has_failed
 
@@ -39,35 +40,10 @@ MAX_RUNS = 100_000
 #: The longest name of settings, in characters, so that legends and tables have room for it.
 _LONGEST_NAME = 60
 
-Settings = dict[str, Any]
 #: The settings to compare. Either lists of values by key (all combinations are compared), or a list
 #: of settings, or settings by name.
 Grid = Mapping[str, Sequence[Any]] | Sequence[Mapping[str, Any]] | Mapping[str, Mapping[str, Any]]
 T = TypeVar("T")
-
-
-@dataclass(frozen=True)
-class Cell:
-    """One run of a sweep: its settings, seed and folder."""
-
-    #: The run's folder, relative to the sweep's folder.
-    folder: str
-    #: The run's settings by TABLE.KEY, without the seed.
-    settings: Settings
-    seed: int
-    resolved: ExperimentSource
-    #: The name of the settings in legends and tables; empty if the user gave none.
-    name: str = ""
-
-    @property
-    def label(self) -> str:
-        """The name that the user gave the settings, or the settings as short text."""
-        return self.name or label_of(self.settings)
-
-    def limited(self, halving: Halving, limit: float) -> Cell:
-        """Returns a copy of this run that ends at ``limit``, a rung of the halving."""
-        experiment = halving.limited(self.resolved.experiment, limit)
-        return replace(self, resolved=replace(self.resolved, experiment=experiment))
 
 
 @dataclass(frozen=True)
@@ -235,17 +211,6 @@ def load_plan(folder: Path) -> SweepPlan:
 def is_sweep(folder: Path) -> bool:
     """Returns whether the folder contains a sweep's plan."""
     return (folder / PLAN).is_file()
-
-
-def label_of(settings: Settings) -> str:
-    """Returns settings as short text, such as ``quorum 3, fedbuff``."""
-    words = []
-    for key, value in settings.items():
-        short = key.rpartition(".")[2]
-        bare = short in ("strategy", "name", "kind", "mode", "algorithm")
-        text = str(value).removeprefix("python:")
-        words.append(text if bare else f"{short} {text}")
-    return ", ".join(words)
 
 
 def by_full_name(grid: Iterable[tuple[str, T]], document: Mapping[str, Any]) -> dict[str, T]:

@@ -33,7 +33,8 @@ from fluffle.results.report.names import check_names, names_of
 from fluffle.results.variants import CODE_HASH, DATA_HASH, variants_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.sweeps.plan import is_sweep, label_of, load_plan
+from fluffle.sweeps.cell import label_of
+from fluffle.sweeps.plan import is_sweep, load_plan
 from fluffle.sweeps.standings import DONE
 
 if TYPE_CHECKING:

@@ -5,13 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.schemas import UserError
-
-if TYPE_CHECKING:
-    from fluffle.sweeps.plan import Cell
+from fluffle.sweeps.cell import Cell
 
 #: Statuses of a run that has ended and is not repeated.
 DONE = ("finished", "aborted")

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any, Literal
 
 from fluffle.schemas import Experiment
-from fluffle.schemas.tables.privacy import separation_of
+from fluffle.schemas.tables.participation import separation_of
 from fluffle.schemas.tables.steps import remembers
 
 #: What is done to an update before it leaves; of the first kind clients remember something.
@@ -56,7 +56,7 @@ class Setting:
         experiment = self.experiment
         if experiment.aggregation.on_deadline == "abort":
             return False
-        versions_apart = separation_of(experiment)
+        versions_apart = separation_of(experiment.participation)
         in_earlier_versions = (versions_apart - 1) * experiment.quorum
         return experiment.everybody - 1 - in_earlier_versions >= experiment.min_updates
 

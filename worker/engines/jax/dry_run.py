@@ -50,7 +50,8 @@ def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
             trying(task, partial(check_numbers, task, model, part, _loss_and_gradients))
     if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
         trying(task, partial(doubt, task, model))
-    if experiment.task.clients and not may_read_extras(experiment):  # a trace would lack them
+    needs_extras = may_read_extras(experiment.aggregation.strategy, experiment.training)
+    if experiment.task.clients and not needs_extras:  # a trace would lack them
         check_metrics(trainer.trace(), experiment)
 
 

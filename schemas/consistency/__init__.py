@@ -11,13 +11,13 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from fluffle.plugins.registry import PARTITION, UPDATE_STEP
-from fluffle.schemas.decisions import check_decisions, check_names
+from fluffle.schemas.consistency.algorithms import check_algorithm, check_fedrep, refuse_unknown
+from fluffle.schemas.consistency.decisions import check_decisions, check_names
+from fluffle.schemas.consistency.privacy import check_privacy
+from fluffle.schemas.consistency.secure import check_secure
 from fluffle.schemas.table import NoEffect, Table, check_idle_keys
 from fluffle.schemas.tables.aggregation import strategies
-from fluffle.schemas.tables.algorithms import check_algorithm, check_fedrep, refuse_unknown
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.schemas.tables.privacy import check_privacy
-from fluffle.schemas.tables.secure import check_secure
 from fluffle.schemas.tables.steps import remembers
 from fluffle.schemas.tables.training import ENGINES_WITH_LANES
 

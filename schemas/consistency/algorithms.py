@@ -1,0 +1,91 @@
+"""Checks that ``training.algorithm`` fits the rest of the experiment."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from pydantic import ValidationError
+
+from fluffle.plugins.registry import ALGORITHM, TASK
+from fluffle.plugins.user_code import is_custom
+from fluffle.schemas.table import NoEffect
+from fluffle.schemas.tables.algorithms import ALGORITHMS, OF_STRATEGY, FedRepParameters
+
+if TYPE_CHECKING:
+    from fluffle.schemas.experiment import Experiment
+
+
+def check_algorithm(experiment: Experiment) -> None:
+    """Check that ``training.algorithm`` fits the rest of the experiment. Raises: ValueError if the
+    algorithm does not fit; NoEffect for a key that has no effect.
+    """
+    training = experiment.training
+    task = experiment.task.name
+    name = training.algorithm
+    parameters = training.algorithm_parameters
+    strategy = experiment.aggregation.strategy
+    with_fluffle = not is_custom(task) and task not in TASK.installed()
+    if training.keep_state and (name is None or name in ALGORITHMS) and with_fluffle:
+        raise NoEffect(
+            "training.keep_state",
+            "unless the task is an ArrayTask, or the algorithm comes from a file "
+            "(training.algorithm = 'FILE.py:Class')",
+        )
+    if name is None:
+        if parameters is not None:
+            raise NoEffect("training.algorithm_parameters", "without training.algorithm")
+        return
+    if (
+        strategy in OF_STRATEGY
+        and name in ALGORITHMS
+        and (name, strategy) != ("fedprox", "fednova")
+    ):
+        raise ValueError(f"{strategy} has its own client algorithm: remove training.algorithm")
+    if name not in ALGORITHMS:
+        return
+    try:
+        ALGORITHMS[name].model_validate(parameters or {})
+    except ValidationError as error:
+        first = error.errors()[0]
+        where = ".".join(["training.algorithm_parameters", *map(str, first["loc"])])
+        known = ", ".join(ALGORITHMS[name].model_fields) or "none"
+        raise ValueError(f"{where}: {first['msg']} (the parameters of {name}: {known})") from None
+
+
+def check_fedrep(experiment: Experiment) -> None:
+    """Checks that each training has epochs for both of FedRep's phases. Raises: ValueError."""
+    training = experiment.training
+    devices = experiment.devices
+    if not experiment.keeps_weights:
+        raise ValueError(
+            "training.algorithm = 'fedrep' needs the key weights.keep, which selects the client's "
+            'own layers, for example keep = ["head/*"]'
+        )
+    head = FedRepParameters.model_validate(training.algorithm_parameters or {}).head_epochs
+    if training.epochs <= (head or 1):
+        raise ValueError(
+            f"fedrep: training.epochs = {training.epochs} must be larger than "
+            f"training.algorithm_parameters.head_epochs ({head or 1}), because the shared layers "
+            "train in the remaining epochs"
+        )
+    if devices and devices.effective("stragglers"):
+        raise ValueError(
+            "fedrep does not work with devices.stragglers. Stragglers train fewer epochs, so they "
+            "might not train the shared layers. Set stragglers = 0"
+        )
+    for key in ("gradient_accumulation_steps", "use_ema"):
+        if (training.optimizer_parameters or {}).get(key):
+            raise ValueError(
+                f"fedrep does not work with training.optimizer_parameters.{key}: remove it"
+            )
+
+
+def refuse_unknown(name: str | None) -> None:
+    """Raises: ValueError if there is no algorithm with this name."""
+    if name in OF_STRATEGY:
+        raise ValueError(
+            f"training.algorithm = {name!r} belongs to a strategy: set aggregation.strategy = "
+            f"{name!r} instead"
+        )
+    if name is not None:
+        ALGORITHM.check_name("training.algorithm", name)

@@ -1,0 +1,40 @@
+"""One run of a sweep, and the label of its settings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from fluffle.config.sources import ExperimentSource
+
+Settings = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One run of a sweep: its settings, seed and folder."""
+
+    #: The run's folder, relative to the sweep's folder.
+    folder: str
+    #: The run's settings by TABLE.KEY, without the seed.
+    settings: Settings
+    seed: int
+    resolved: ExperimentSource
+    #: The name of the settings in legends and tables; empty if the user gave none.
+    name: str = ""
+
+    @property
+    def label(self) -> str:
+        """The name that the user gave the settings, or the settings as short text."""
+        return self.name or label_of(self.settings)
+
+
+def label_of(settings: Settings) -> str:
+    """Returns settings as short text, such as ``quorum 3, fedbuff``."""
+    words = []
+    for key, value in settings.items():
+        short = key.rpartition(".")[2]
+        bare = short in ("strategy", "name", "kind", "mode", "algorithm")
+        text = str(value).removeprefix("python:")
+        words.append(text if bare else f"{short} {text}")
+    return ", ".join(words)
