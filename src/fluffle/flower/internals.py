@@ -11,7 +11,10 @@ from typing import Any
 
 
 def replace_member(stack: ExitStack, owner: Any, name: str, ours: Any) -> None:
-    """Give a class or a module another member, until ``stack`` ends."""
+    """Give a class or a module another member, until ``stack`` ends. Raises: AttributeError if it
+    has no member with this name, for example in a new release of Flower.
+    """
+    getattr(owner, name)
     if name in vars(owner):
         stack.callback(setattr, owner, name, vars(owner)[name])
     else:  # the class inherits it

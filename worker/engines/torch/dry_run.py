@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from itertools import chain
 from weakref import WeakSet
 
@@ -53,16 +54,19 @@ def _try_out(trainer: TorchTrainer, parts: Sequence[str], experiment: Experiment
     """The trainer cannot be used afterwards."""
     task = trainer.task
     _check_is_new(trainer)
+    has_test = "test" in parts
+    # A sweep warns only once. Workers do not repeat what was said before the run.
+    warns = log.isEnabledFor(logging.WARNING) and (has_test or not task.clients)
     for part in parts:
         check_arrays(part, examples_of(task, part))
-        check_metrics(_try_batch(trainer, part), experiment)
+        with watching_loss(task) if warns and part == "dataset" else nullcontext():
+            metrics = _try_batch(trainer, part)
+        check_metrics(metrics, experiment)
         _warn_of_softmax(trainer, part)
-    has_test = "test" in parts
     has_inputs = all(part_read(task, part).items is None for part in parts)
     if has_test and has_inputs:
         _refuse_own_collate(task)
-    # A sweep warns only once. Workers do not repeat what was said before the run.
-    if log.isEnabledFor(logging.WARNING) and (has_test or not task.clients):
+    if warns:
         doubt_without_model(task, has_test, has_inputs, trainer.objective.takes_classes)
         _warn_of_own_generator(trainer)
     _tried.add(task)
@@ -118,7 +122,7 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
         if is_training:
             batch = batch._replace(x=trainer.task.augment(batch.x))
         try:
-            with trainer.objective.precision(), watching_loss(trainer.task, is_training):
+            with trainer.objective.precision():
                 outputs = trainer.objective.predict(batch)
                 _check_outputs(trainer, part, outputs)
                 loss = trainer.objective.loss_of(batch, outputs)

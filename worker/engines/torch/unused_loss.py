@@ -27,13 +27,13 @@ class _Watched:
 
 
 @contextmanager
-def watching_loss(task: TorchTask, is_training: bool) -> Iterator[None]:
+def watching_loss(task: TorchTask) -> Iterator[None]:
     """Warn if a training step inside this context does not use ``loss``. No other thread may run
     the task's code meanwhile.
     """
     loss: Any = task.loss
     is_computed = isinstance(getattr(type(task), "loss", None), property)
-    if loss is None or is_computed or not (is_training and has_step(task)):
+    if loss is None or is_computed or not has_step(task):
         yield
         return
     attributes = vars(task)
