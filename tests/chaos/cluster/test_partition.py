@@ -7,7 +7,6 @@ choose what a partition costs (``cluster_partition_handling``).
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import time
@@ -21,6 +20,7 @@ from tests.broker.cluster.switches import Switches
 from tests.chaos.processes.conductor import HEARTBEAT_S, PATIENCE_S
 from tests.chaos.processes.faults import AGGREGATOR, WORKERS
 from tests.chaos.processes.federations import COHORT, COMMON, check, conducting
+from tests.forked import PARENT
 from tests.integration.processes import Start, Started, epoch, wait_until
 from tests.urls import together
 
@@ -76,7 +76,7 @@ class TwoSides:
             chaos.add(
                 *(name, "worker", "--name", name, "--slots", 2, "--simulate-devices"),
                 *("--journal", chaos.folder / f"{name}.jsonl", "--state", state),
-                *("--parent", os.getpid()),
+                *("--parent", PARENT),
                 url=url,
                 under=under,
             )
@@ -151,7 +151,7 @@ def test_a_run_goes_on_while_a_minority_is_cut_off(
         chaos.wait_for_version(chaos.version + 1)
     if leads == "apart":  # whoever led has seen it, and has changed nothing
         assert sides.apart.process.wait(PATIENCE_S) == MayPass.exit_code, sides.apart.output
-        told = "another aggregator now leads the run .*nothing is lost"
+        told = "Another aggregator now leads the run .*Nothing is lost"
         assert re.search(told, sides.apart.output)
         assert epoch(chaos.out) == before + 1
     sides.apart.kill()
