@@ -7,6 +7,7 @@ choose what a partition costs (``cluster_partition_handling``).
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import time
@@ -76,7 +77,7 @@ class TwoSides:
             chaos.add(
                 *(name, "worker", "--name", name, "--slots", 2, "--simulate-devices"),
                 *("--journal", chaos.folder / f"{name}.jsonl", "--state", state),
-                *("--parent", PARENT),
+                *("--parent", os.getpid() if under else PARENT),  # as ``Started`` starts it
                 url=url,
                 under=under,
             )
