@@ -159,11 +159,13 @@ def test_a_connection_that_breaks_again_and_again_costs_neither_side_a_byte(
             assert held[-1].envelope.body == large(str(i)).body
             got = worker.wait_model((STARTED, 1, i, 0), PATIENCE_S)
             assert got.body == model(i + 1, size=SIZE).body
-        # Then what is in hand does not come a second time, though the broker has sent it again
-        assert leader.receive(0.5) is None
+        # Then what is in hand does not come a second time, though the broker sends it again. The
+        # leader may have taken it from a connection that was already lost, where no ack counts.
+        # Queues keep their order, so the leader has seen all again when a later update is whole.
+        worker.submit(large("last"))
+        held.append(leader.receive(PATIENCE_S))
+        assert held[-1].envelope.message_id == "last"
         leader.ack(held)
-        until(lambda: waiting() == [0, 0])
-        time.sleep(0.3)
         leader.close()
         until(lambda: waiting() == [0, 0])
 

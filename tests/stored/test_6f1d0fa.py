@@ -101,5 +101,9 @@ def test_a_run_keeps_the_row_numbers_that_its_release_read() -> None:
     before = versions(Path("runs/index"))
     run = fl.run("keras.toml", out="runs/index", clock="virtual", versions=14, progress=False)
     assert versions(run.folder)[0] == before[0]
-    assert versions(run.folder / "replaced-1") == before  # the simulation has trained again
+    assert len(versions(run.folder)) == 15
+    # The simulation has trained again. Only if this processor rounds as the one of the stored run
+    # did, the versions are the same, and the old run need not be kept.
+    is_repeated = versions(run.folder)[: len(before)] == before
+    assert [versions(old) for old in run.folder.glob("replaced-*")] == [before] * (not is_repeated)
     assert run.columns[1:] == ("age", "stay")
