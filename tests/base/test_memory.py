@@ -37,6 +37,26 @@ def test_the_smallest_limit_counts(tmp_path, groups, files, limits):
     assert memory(machine(tmp_path, groups, files, limits)) == (512 * MB, 412 * MB)
 
 
+@pytest.mark.parametrize(
+    ("groups", "files", "folder", "stat"),
+    [
+        ("0::/\n", V2, ".", "file {all}\nshmem {shared}\nactive_file {a}\ninactive_file {b}\n"),
+        (
+            "4:memory:/\n",
+            V1,
+            "memory",
+            "active_file 1\ntotal_cache {all}\ntotal_active_file {a}\ntotal_inactive_file {b}\n",
+        ),
+    ],
+    ids=["v2", "v1"],
+)
+def test_the_page_cache_is_free_but_shared_memory_is_not(tmp_path, groups, files, folder, stat):
+    root = machine(tmp_path, groups, files, {folder: 110 * MB})
+    sizes = {"all": 90 * MB, "shared": 10 * MB, "a": 30 * MB, "b": 50 * MB}
+    (root / "sys/fs/cgroup" / folder / "memory.stat").write_text(stat.format(**sizes))
+    assert memory(root) == (110 * MB, 90 * MB)
+
+
 def test_without_a_limit_the_machine_counts(tmp_path):
     assert memory(tmp_path)[0] == psutil.virtual_memory().total
     root = machine(tmp_path, "4:memory:/\n", V1, {"memory": NO_LIMIT_V1})

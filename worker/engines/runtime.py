@@ -17,6 +17,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+from fluffle.base.cores import cores
 from fluffle.base.sizes import MIB
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
@@ -100,7 +101,7 @@ def _set_up(slots: int) -> None:
     with quiet_stderr():
         try:
             tf.config.threading.set_intra_op_parallelism_threads(1)
-            tf.config.threading.set_inter_op_parallelism_threads(max(slots, os.cpu_count() or 1))
+            tf.config.threading.set_inter_op_parallelism_threads(max(slots, cores()))
             for gpu in tf.config.list_physical_devices("GPU"):
                 # By default the first process on a GPU takes all of its memory.
                 tf.config.experimental.set_memory_growth(gpu, True)

@@ -11,7 +11,6 @@ give their trainings to processes (``fluffle.worker.services.slot_processes``).
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -19,6 +18,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from fluffle.base.cores import cores
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
 from fluffle.schemas.run_status import TRAINED_ON
@@ -93,7 +93,7 @@ class WorkerService(Service):
         """
         self.worker_id = shared.worker_id
         self._slots = slots
-        self._processes = SlotProcesses(min(slots, processes or os.cpu_count() or 1))
+        self._processes = SlotProcesses(min(slots, processes or cores()))
         self._stay = stay
         self._log_presence = _log.debug if beside_aggregator else _log.info
         self._on_model = on_model

@@ -6,12 +6,24 @@ import resource
 import sys
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 import psutil
 
-#: The files with a control group's limit and with its use, in versions 1 and 2 of control groups.
-_FILES_V1 = ("memory.limit_in_bytes", "memory.usage_in_bytes")
-_FILES_V2 = ("memory.max", "memory.current")
+
+class _Names(NamedTuple):
+    """Where one version of control groups has its numbers."""
+
+    limit_file: str
+    use_file: str
+    #: The lines of ``memory.stat`` that count the page cache.
+    cache: tuple[str, ...]
+
+
+_V1 = _Names(
+    "memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")
+)
+_V2 = _Names("memory.max", "memory.current", ("active_file", "inactive_file"))
 
 
 def memory(root: Path = Path("/")) -> tuple[int, int]:
@@ -23,17 +35,28 @@ def memory(root: Path = Path("/")) -> tuple[int, int]:
     machine = psutil.virtual_memory()
     total = machine.total
     free = machine.available
-    for folder, files in _control_groups(root):
+    for folder, names in _control_groups(root):
         try:
-            limit, used = (int((folder / name).read_text()) for name in files)
+            limit = int((folder / names.limit_file).read_text())
+            used = int((folder / names.use_file).read_text())
         except (OSError, ValueError):  # no limit, or a group that a container cannot see
             continue
         total = min(total, limit)
-        free = min(free, max(0, limit - used))
+        held = max(0, used - _cached(folder, names))
+        free = min(free, max(0, limit - held))
     return total, free
 
 
-def _control_groups(root: Path) -> Iterator[tuple[Path, tuple[str, str]]]:
+def _cached(folder: Path, names: _Names) -> int:
+    """Returns the size of a group's page cache. Linux counts it as used, but frees it on demand."""
+    try:
+        lines = [line.split() for line in (folder / "memory.stat").read_text().splitlines()]
+    except OSError:  # some sandboxes have only the limit and the use
+        return 0
+    return sum(int(size) for name, size in lines if name in names.cache)
+
+
+def _control_groups(root: Path) -> Iterator[tuple[Path, _Names]]:
     """Yields the folders of this process's groups and of all groups above them, with their files.
     A container may see its own group as the top folder.
     """
@@ -48,7 +71,7 @@ def _control_groups(root: Path) -> Iterator[tuple[Path, tuple[str, str]]]:
         top = root / "sys/fs/cgroup" / controllers
         own = PurePosixPath(path.lstrip("/"))
         for group in (own, *own.parents):
-            yield top / group, _FILES_V1 if controllers else _FILES_V2
+            yield top / group, _V1 if controllers else _V2
 
 
 def peak_memory() -> int:

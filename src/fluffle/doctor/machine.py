@@ -14,6 +14,7 @@ from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 
+from fluffle.base.cores import cores
 from fluffle.base.durable import sync
 from fluffle.base.memory import memory
 from fluffle.base.sizes import GB, human_bytes
@@ -38,9 +39,8 @@ _IMPORT_S = 90.0
 def find_python() -> Finding:
     """Returns the Python version that runs this program."""
     version = ".".join(map(str, sys.version_info[:3]))
-    cores = os.cpu_count() or 1
-    facts = {"version": version, "cores": cores, "load": round(os.getloadavg()[0], 2)}
-    return Finding("python", "ok", f"{version} at {sys.executable}, {cores} cores", facts=facts)
+    facts = {"version": version, "cores": cores(), "load": round(os.getloadavg()[0], 2)}
+    return Finding("python", "ok", f"{version} at {sys.executable}, {cores()} cores", facts=facts)
 
 
 def find_backend() -> Finding:

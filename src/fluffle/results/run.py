@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from functools import cached_property
 from html import escape
@@ -18,6 +17,7 @@ from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE
 from fluffle.aggregator.ledger.summary import kept_summary, summarise
 from fluffle.aggregator.ledger.view import Facts, facts, opened
+from fluffle.base.cores import cores
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins.user_code import as_registered, registered
 from fluffle.results.frames import frame, update_rows
@@ -181,7 +181,7 @@ class Run:
         """Returns the model of a version ("last", "best" or a number), like ``model``."""
         from fluffle.worker.engines.runtime import configure
 
-        configure(os.cpu_count() or 1)
+        configure(cores())
         tensors = self.weights(version)
         places = Places(self.code, self._data, self._accept_changes)
         with (

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-import os
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fluffle.base.cores import cores
 from fluffle.schemas import Experiment, Plan, UserError
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Placement:
         """Returns this placement with the run's number of slots: the user's choice, or else as many
         as there are cores, but never more than the clients can use.
         """
-        slots = self.slots or max(1, (os.cpu_count() or 1) // max(1, self.workers))
+        slots = self.slots or max(1, cores() // max(1, self.workers))
         if clock == "virtual" and self.workers:
             slots = self.workers * (self.slots or 1)  # each is a process
         # Some clients still train after their deadline, so up to 2 * concurrency clients can train.

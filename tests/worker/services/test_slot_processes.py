@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 import fluffle as fl
+from fluffle.base.cores import cores
 from fluffle.base.errors import own_traceback
 from fluffle.config.sources import resolve
 from fluffle.runner.affordable import affordable
@@ -142,7 +143,7 @@ def test_a_killed_process_costs_only_time_even_if_no_other_can_start(
     assert "mine.py is not the file with which the run began" in line
 
 
-@pytest.mark.skipif(os.cpu_count() == 1, reason="one core gets no processes")
+@pytest.mark.skipif(cores() == 1, reason="one core gets no processes")
 def test_a_run_learns_beside_an_endless_training_and_leaves_no_process(tmp_path: Path) -> None:
     (tmp_path / "pids").mkdir()
     here = os.getpid()

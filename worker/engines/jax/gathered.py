@@ -15,13 +15,13 @@ client's turn.
 from __future__ import annotations
 
 import dataclasses
-import os
 import threading
 import time
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from fluffle.base.cores import cores
 from fluffle.schemas import Tensors
 from fluffle.worker.training.interface import Job, TrainingResult
 
@@ -54,7 +54,7 @@ class BundlingTrainer:
         self._changed = threading.Condition()
         self._gathering: dict[Hashable, _Bundle] = {}
         self._training = 0
-        self._at_once = _AT_ONCE if trainer.lanes > 1 else os.cpu_count() or 1
+        self._at_once = _AT_ONCE if trainer.lanes > 1 else cores()
         self.initial = trainer.initial
         self.evaluate = trainer.evaluate
 
