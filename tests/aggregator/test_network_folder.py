@@ -42,11 +42,12 @@ def begun(folder: Path, on_locked: object = None) -> Ledger:
         ("/data/local/run", "WAL"),
         ("/database/run", "WAL"),
         ("/bucket/run", "DELETE"),
+        ("/mnt/c/run", "DELETE"),
     ],
 )
 def test_the_nearest_mount_decides(monkeypatch: pytest.MonkeyPatch, folder: str, mode: str) -> None:
     data = [("/data/local", "xfs"), ("/data", "autofs"), ("/data", "nfs4")]
-    mount(monkeypatch, ("/", "ext4"), *data, ("/bucket", "fuse.gcsfuse"))
+    mount(monkeypatch, ("/", "ext4"), *data, ("/bucket", "fuse.gcsfuse"), ("/mnt/c", "9p"))
     assert journal_mode(Path(folder)).endswith(mode)
 
 
