@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
+import sys
 
 import ml_dtypes
 import numpy as np
@@ -28,7 +31,7 @@ def processes():
 @pytest.mark.parametrize("has_memfd", [True, False])
 def test_arrays_come_out_of_shared_memory_as_they_went_in(has_memfd, monkeypatch):
     if not has_memfd:  # as on macOS
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.setattr("fluffle.executors.shared_memory._memfd_create", None)
     grid = np.arange(35.0).reshape(5, 7)
     arrays = [np.ones(3, bool), grid, grid.T, grid[::2], np.zeros(0), np.array(1)]
     arrays.append(grid.astype(ml_dtypes.bfloat16))
@@ -39,6 +42,15 @@ def test_arrays_come_out_of_shared_memory_as_they_went_in(has_memfd, monkeypatch
         for found, wanted in zip(read(place), arrays, strict=True):
             np.testing.assert_array_equal(found, wanted, strict=True)
             found[...] = 0  # nobody else sees this
+    memory.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has files in memory")
+def test_shared_memory_is_on_no_disk_with_any_build_of_python(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    memory = SharedMemory()
+    assert os.readlink(f"/proc/self/fd/{memory.descriptor}").startswith("/memfd:")
+    assert not os.get_inheritable(memory.descriptor)
     memory.close()
 
 
@@ -76,6 +88,19 @@ def test_an_error_arrives_with_its_name_its_text_and_its_traceback(processes):
     assert (type(error).__name__, str(error)) == ("Odd", "1 and 2")
     assert "raise Odd(1, 2)" in str(error.__cause__)
     assert isinstance(processes.submit(int, "x").exception(), ValueError)
+
+
+def test_a_process_outlives_sigterm_but_those_of_its_calls_do_not(processes):
+    def terminated():
+        os.kill(os.getpid(), signal.SIGTERM)
+        program = subprocess.Popen(["sleep", "100"])
+        program.terminate()
+        if not (forked := os.fork()):
+            os.kill(os.getpid(), signal.SIGTERM)
+            os._exit(0)
+        return program.wait(), os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1])
+
+    assert processes.submit(terminated).result() == (-signal.SIGTERM, -signal.SIGTERM)
 
 
 def test_a_set_up_that_fails_fails_all_calls():

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 import traceback
 from pathlib import Path
 
@@ -13,6 +14,8 @@ import numpy as np
 import pytest
 
 import fluffle as fl
+from fluffle.executors.choice import make_executor
+from fluffle.simulation.checkpoints import CHECKPOINT
 from tests.simulation.drift import is_running, pids, simulate, story, until, write_drift
 
 
@@ -63,6 +66,44 @@ def test_a_cluster_gives_the_same_bytes_although_a_worker_is_killed(
     until(lambda: not client.who_has())
 
 
+def test_the_work_of_a_paused_worker_goes_to_another_one(tmp_path, client, said):
+    class Common:
+        def __init__(self, number):
+            self.number = number
+
+    def limit(size, dask_worker):
+        dask_worker.memory_manager.memory_limit = size
+        dask_worker.memory_manager.memory_spill_fraction = False
+
+    def hold():
+        (tmp_path / str(os.getpid())).touch()
+        while (tmp_path / str(os.getpid())).exists():
+            time.sleep(0.05)
+        return os.getpid()
+
+    client.wait_for_workers(2)
+    with make_executor(0, client, common=(Common,)) as executor:
+        # Given calls that wait behind a long one on each worker
+        holding = [executor.submit(hold) for _ in range(2)]
+        until(lambda: len(list(tmp_path.iterdir())) == 2)
+        calls = [executor.submit(lambda one: one.number, Common(i)) for i in range(8)]
+        address, pid = next(iter(client.run(os.getpid).items()))
+        until(lambda: len(client.processing()[address]) > 1)
+        try:
+            # When one worker is short of memory
+            client.run(limit, 10**6, workers=[address])
+            until(lambda: any(f"paused the worker {address}" in line for line in said))
+            for file in tmp_path.iterdir():
+                file.unlink()
+            # Then it ends its call, and the other one does the rest
+            assert pid in [call.result(120) for call in holding]
+            assert [call.result(120) for call in calls] == list(range(8))
+            assert executor.slots == 1
+        finally:
+            client.run(limit, 10**12, workers=[address])
+        until(lambda: executor.slots == 2)
+
+
 def test_work_that_kills_every_process_ends_the_run(tmp_path):
     with pytest.raises(fl.UserError, match=r"3 worker processes have ended .*signal 9"):
         simulate(tmp_path, "kill-all", workers=1)
@@ -96,6 +137,26 @@ def test_no_process_outlives_the_run_which_continues_anywhere(tmp_path, how, in_
     finally:
         run.kill()
         (tmp_path / "hang").unlink(missing_ok=True)
+    resumed = fl.run(file, out=tmp_path / "run", clock="virtual", progress=False)
+    assert story(resumed) == in_one_thread
+
+
+def test_sigterm_to_all_processes_repeats_no_training(tmp_path, in_one_thread):
+    file = write_drift(tmp_path, "hang")
+    command = [sys.executable, "-m", "fluffle", "run", file, "--clock", "virtual", "--workers", "2"]
+    run = subprocess.Popen([*command, "--out", tmp_path / "run"])
+    try:
+        until(lambda: len(pids(tmp_path)) == 2)
+        training = pids(tmp_path)
+        for pid in (*training, run.pid):  # as at Slurm's time limit
+            os.kill(pid, signal.SIGTERM)
+        (tmp_path / "hang").unlink()
+        assert run.wait(120) == 130
+    finally:
+        run.kill()
+    assert pids(tmp_path) == training
+    assert not any(map(is_running, training))
+    assert (tmp_path / "run" / CHECKPOINT).exists()
     resumed = fl.run(file, out=tmp_path / "run", clock="virtual", progress=False)
     assert story(resumed) == in_one_thread
 

@@ -54,6 +54,17 @@ def main() -> None:
         os.killpg(0, signal.SIGKILL)
 
 
+def outlive_sigterm() -> None:
+    """A step of the set-up, after which SIGTERM does not end this process.
+
+    Slurm and systemd send SIGTERM to all processes of a job. The parent then needs the answer to
+    the present call for its checkpoint, and ends this process afterwards.
+    """
+    # Unlike SIG_IGN, a handler does not pass to the programs that a user's code starts.
+    signal.signal(signal.SIGTERM, lambda number, frame: None)
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+
+
 def _call(ticket: Ticket, calls: SharedMemory) -> object:
     receive(ticket.commons, calls.view_of)
     read = calls.view_of if ticket.stays else calls.copy_of

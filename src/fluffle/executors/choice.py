@@ -17,6 +17,7 @@ def make_executor(
     common: tuple[type, ...] = (),
     reducer: Reducer = as_usual,
     reserves: bool = False,
+    calls_stop: bool = False,
 ) -> Elsewhere:
     """Returns an executor with this number of processes on this machine, or else on a cluster.
 
@@ -26,9 +27,11 @@ def make_executor(
     reducer: says how to pickle special objects in ``set_up``.
     reserves: whether a process on this machine may get short calls before it is free. It then never
         waits for the next call, but a call may wait behind a long one.
+    calls_stop: whether the calls handle SIGTERM, for example to save their work. Otherwise, a
+        process on this machine outlives this signal, and is killed when its work is cancelled.
     Raises: UserError; pickle's errors if ``set_up`` cannot be sent.
     """
     parcels = [pack(step, reducer) for step in set_up]
     if cluster is None:
-        return Processes(processes, parcels, common, reserves)
+        return Processes(processes, parcels, common, reserves, calls_stop)
     return Cluster(cluster, parcels, common)

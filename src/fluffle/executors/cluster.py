@@ -2,6 +2,9 @@
 
 Dask moves the data, and repeats the work of a lost machine. A common value is a task of its own, so
 it reaches a worker once, and from a neighbour if possible.
+
+A worker that is short of memory *pauses*: it begins no task, but keeps those that it was given.
+This executor takes them back, and gives them to other workers.
 """
 
 from __future__ import annotations
@@ -14,10 +17,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from fluffle.base.errors import UserError, describe, needs
+from fluffle.base.sizes import human_bytes
 from fluffle.executors.cluster_worker import RELEASE, work
 from fluffle.executors.errors import Broken
 from fluffle.executors.interface import Elsewhere, settle
@@ -35,8 +40,18 @@ _RESUME = "The same command resumes the run."
 _LOST = f"the connection to the cluster was lost. {_RESUME}"
 
 
+@dataclass(eq=False)
+class _Stored:
+    """A parcel on the cluster. If its task is taken back, the parcel gets a new one."""
+
+    parcel: Parcel
+    task: Any
+
+
 class Cluster(Elsewhere):
-    """Each worker process of the cluster is one slot. Workers may join and leave."""
+    """Each worker process of the cluster is one slot, unless it pauses. Workers may join and
+    leave.
+    """
 
     ahead = 1
 
@@ -56,13 +71,17 @@ class Cluster(Elsewhere):
         self._packing = threading.Lock()
         self._open: set[futures.Future[Any]] = set()
         self._workers: list[str] = []
+        #: The number of workers that the log has named, and the workers whose pause it has named.
+        self._told_count = -1
+        self._told_paused: set[str] = set()
+        #: How often tasks were taken back from paused workers.
+        self._recalls = 0
         #: The workers that have done the set-up, and the number of calls that each worker has. Only
         #: the thread of Dask's event loop uses them.
         self._ready: set[str] = set()
         self._loads: Counter[str | None] = Counter()
         self._closed = threading.Event()
         self._is_patient = True
-        self.slots = -1
         self._look()
         self._watcher = threading.Thread(target=self._watch, name="cluster", daemon=True)
         self._watcher.start()
@@ -95,8 +114,8 @@ class Cluster(Elsewhere):
         """As ``Elsewhere.stop_waiting``."""
         self._is_patient = False
 
-    def _store(self, parcel: Parcel) -> Any:
-        return self._submit(bytes, b"".join(parcel))
+    def _store(self, parcel: Parcel) -> _Stored:
+        return _Stored(parcel, self._submit(bytes, b"".join(parcel)))
 
     def _submit(self, function: Callable[..., Any], *args: Any, **where: Any) -> Any:
         task = self._client.submit(function, *args, key=f"fluffle-{secrets.token_hex(8)}", **where)
@@ -109,25 +128,59 @@ class Cluster(Elsewhere):
 
     # ---- in Dask's event loop
 
-    async def _do(self, future: futures.Future[Any], call: bytes, commons: dict[str, Any]) -> None:
+    async def _do(
+        self, future: futures.Future[Any], call: bytes, commons: dict[str, _Stored]
+    ) -> None:
         if future.done() or not future.set_running_or_notify_cancel():
             return
+        while not future.done():
+            recalls = self._recalls
+            try:
+                settle(future, *await self._attempt(call, commons))
+            except Exception as failure:
+                is_recalled = (
+                    isinstance(failure, futures.CancelledError) and recalls < self._recalls
+                )
+                if not is_recalled:
+                    settle(future, None, _broken(failure))
+
+    async def _attempt(self, call: bytes, commons: dict[str, _Stored]) -> Any:
+        """Returns the call's result and its error. Raises: the errors of Dask."""
         # Dask would prefer the worker that has the base, and leave the others idle.
         worker = min(self._workers, key=self._loads.__getitem__, default=None)
         where = {} if worker is None else {"workers": [worker], "allow_other_workers": True}
-        send = partial(self._submit, work, RELEASE, self._name, commons, call, **where)
+
+        def send(with_set_up: bool) -> Any:
+            values = {key: self._task_of(stored) for key, stored in commons.items()}
+            set_up = [self._task_of(step) for step in self._set_up] if with_set_up else None
+            return self._submit(work, RELEASE, self._name, values, call, set_up, **where)
+
         self._loads[worker] += 1
         try:
-            address, parcel = await send(None if worker in self._ready else self._set_up)
+            address, parcel = await send(with_set_up=worker not in self._ready)
             if parcel is None:  # a new worker has taken the call
-                address, parcel = await send(self._set_up)
-            self._ready.add(address)
-            result, error = unpack(memoryview(parcel))
-        except Exception as failure:
-            result = None
-            error = _broken(failure)
-        self._loads[worker] -= 1
-        settle(future, result, error)
+                address, parcel = await send(with_set_up=True)
+        finally:
+            self._loads[worker] -= 1
+        self._ready.add(address)
+        return unpack(memoryview(parcel))
+
+    def _task_of(self, stored: _Stored) -> Any:
+        if stored.task.cancelled():
+            stored.task = self._store(stored.parcel).task
+        return stored.task
+
+    async def _recall(self, paused: list[str]) -> None:
+        """Take back the tasks that these workers have not begun."""
+        given = await self._client.processing(paused)
+        keys = {key for of_worker in given.values() for key in of_worker}
+        if not keys:
+            return
+        begun = await self._client.call_stack(keys=list(keys))
+        keys -= {key for of_worker in begun.values() for key in of_worker}
+        if tasks := [task for task in list(self._tasks) if task.key in keys]:
+            self._recalls += 1
+            await self._client.cancel(tasks)
 
     async def _withdraw(self) -> None:
         await self._client.cancel(list(self._tasks))
@@ -141,14 +194,22 @@ class Cluster(Elsewhere):
             if self._client.status == "closed":
                 self._fail(_LOST)
             elif not (self.slots or self._is_patient):
-                self._fail(f"Stopped while the cluster had no workers. {_RESUME}")
+                self._fail(f"Stopped while no worker of the cluster could work. {_RESUME}")
 
     def _look(self) -> None:
-        threads = self._client.nthreads()
-        if len(threads) != self.slots:
-            _log.info(_described(threads))
-        self._workers = list(threads)
-        self.slots = len(threads)
+        # In some releases of Dask, ``scheduler_info`` lists only five workers.
+        workers = self._client.sync(self._client.scheduler.identity)["workers"]
+        paused = [address for address, worker in workers.items() if worker["status"] == "paused"]
+        self._workers = [address for address in workers if address not in paused]
+        self.slots = len(self._workers)
+        if len(workers) != self._told_count:
+            self._told_count = len(workers)
+            _log.info(_described([worker["nthreads"] for worker in workers.values()]))
+        for address in sorted(set(paused) - self._told_paused):
+            self._told_paused.add(address)
+            _log.warning(_described_pause(address, workers[address]["memory_limit"]))
+        if paused:
+            self._client.sync(self._recall, paused)
 
 
 def _connected(cluster: Any, at_end: ExitStack) -> Any:
@@ -173,13 +234,22 @@ def _connected(cluster: Any, at_end: ExitStack) -> Any:
         ) from error
 
 
-def _described(threads: dict[str, int]) -> str:
+def _described(threads: list[int]) -> str:
     if not threads:
         return "The cluster has no workers. The run waits for them."
     said = f"The cluster has {len(threads)} worker{'' if len(threads) == 1 else 's'}."
-    if max(threads.values()) == 1:
+    if max(threads) == 1:
         return said
     return f"{said} Each uses only one thread: start them with --nworkers CORES --nthreads 1."
+
+
+def _described_pause(address: str, memory_limit: int | None) -> str:
+    limit = f" of {human_bytes(memory_limit)}" if memory_limit else ""
+    return (
+        f"Dask has paused the worker {address}, because it is near its memory limit{limit}. The "
+        "run goes on with the other workers, or waits if there are none. Start the workers with a "
+        "higher --memory-limit, or start fewer."
+    )
 
 
 def _broken(error: BaseException) -> Broken:

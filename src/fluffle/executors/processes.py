@@ -23,11 +23,10 @@ from multiprocessing.connection import Pipe, wait
 from typing import Any
 
 from fluffle.base.errors import describe
-from fluffle.base.signals import tell_to_stop
-from fluffle.executors.child import Ticket
+from fluffle.executors.child import Ticket, outlive_sigterm
 from fluffle.executors.errors import Broken
 from fluffle.executors.interface import Elsewhere, settle
-from fluffle.executors.parcels import Commons, Parcel
+from fluffle.executors.parcels import Commons, Parcel, pack
 from fluffle.executors.shared_memory import Place, SharedMemory
 
 _log = logging.getLogger(__name__)
@@ -114,14 +113,22 @@ class Processes(Elsewhere):
     """Starts its processes at the first call. A thread, the *watcher*, takes their answers."""
 
     def __init__(
-        self, count: int, set_up: Sequence[Parcel], common: tuple[type, ...], reserves: bool
+        self,
+        count: int,
+        set_up: Sequence[Parcel],
+        common: tuple[type, ...],
+        reserves: bool,
+        calls_stop: bool,
     ) -> None:
         """The arguments are those of ``make_executor``."""
         self.slots = count
         self.ahead = 0
         self._most_ahead = _MOST_AHEAD if reserves else 0
+        #: The signal for a process whose work is cancelled.
+        self._cancel = signal.SIGTERM if calls_stop else signal.SIGKILL
         self._memory = SharedMemory()
-        self._set_up = [self._memory.put(parcel) for parcel in set_up]
+        steps = set_up if calls_stop else [pack(outlive_sigterm), *set_up]
+        self._set_up = [self._memory.put(parcel) for parcel in steps]
         self._commons = Commons(common, self._memory.put, self._memory.free)
         self._watcher = threading.Thread(target=self._watch, name="processes", daemon=True)
         self._woken, self._waker = Pipe(duplex=False)
@@ -154,7 +161,7 @@ class Processes(Elsewhere):
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """End the processes. With ``cancel_futures``, those that work get SIGTERM."""
+        """End the processes. With ``cancel_futures``, those that work get a signal."""
         if not cancel_futures:
             futures.wait(self._open_futures())
         with self._lock:
@@ -165,8 +172,9 @@ class Processes(Elsewhere):
         if self._watcher.ident is not None:
             self._watcher.join()
         self._fail(Broken("the worker processes were stopped"))
-        tell_to_stop([child.process for child in self._children if child.calls])
         for child in self._children:
+            if child.calls:
+                child.process.send_signal(self._cancel)
             child.connection.close()  # an idle process ends by itself, so that it closes its files
         for child in self._children:
             child.end(_LEAVE_S)

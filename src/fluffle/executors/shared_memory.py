@@ -7,6 +7,7 @@ which has only 64 MB in a container.
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
 import tempfile
@@ -14,6 +15,12 @@ from collections import defaultdict, deque
 from typing import Any, NamedTuple
 
 from fluffle.executors.parcels import Parcel, unpack
+
+#: Linux's function for a file in memory. Some builds of Python lack ``os.memfd_create``, although
+#: the system has it. None on macOS.
+_memfd_create = getattr(ctypes.CDLL(None), "memfd_create", None)
+#: Its flag that keeps the file from other programs that this process starts.
+_MFD_CLOEXEC = 1
 
 
 class Place(NamedTuple):
@@ -80,7 +87,7 @@ class SharedMemory:
 
 
 def _nameless_file() -> int:
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("fluffle")
+    if _memfd_create and (descriptor := int(_memfd_create(b"fluffle", _MFD_CLOEXEC))) >= 0:
+        return descriptor
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())

@@ -82,7 +82,8 @@ class Away:
             *(CodeCheck.like_here(code, list(names)) for code, names in sources),
             partial(_begin_sweep, os.environ.get(EVERY, "")),
         ]
-        self._executor = make_executor(min(jobs, len(plan.cells)), cluster, set_up)
+        processes = min(jobs, len(plan.cells))
+        self._executor = make_executor(processes, cluster, set_up, calls_stop=True)
 
     @property
     def places(self) -> int:
