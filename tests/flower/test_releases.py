@@ -17,14 +17,13 @@ from tests.docs import ROOT
 pytestmark = [pytest.mark.nightly, pytest.mark.network, pytest.mark.timeout(1200)]
 
 
-@pytest.mark.parametrize("flower", ["flwr==1.21.0", "flwr<1.43"])
+@pytest.mark.parametrize("flower", ["flwr==1.24.0", "flwr<1.43"])
 def test_apps_run_with_this_release(tmp_path: Path, flower: str) -> None:
     python = tmp_path / "venv" / "bin" / "python"
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
     install = [python, "-m", "pip", "install", "--quiet"]
-    # The oldest release also excludes the typer that Fluffle needs, but works with it.
-    subprocess.run([*install, flower, "pytest", "pytest-timeout", "hypothesis"], check=True)
-    subprocess.run([*install, ROOT], check=True)
+    packages = [f"{ROOT}[flower]", flower, "pytest", "pytest-timeout", "hypothesis"]
+    subprocess.run([*install, *packages], check=True)
     tests = ["-q", "tests/flower/test_flower.py"]
     done = subprocess.run(
         [python, "-m", "pytest", *tests], cwd=ROOT, capture_output=True, text=True

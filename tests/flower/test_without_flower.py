@@ -15,4 +15,4 @@ def test_the_command_names_the_extra_that_it_needs(tmp_path: Path) -> None:
     command = [sys.executable, "-c", WITHOUT_FLOWER, "flower", write(tmp_path / "app")]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 2
-    assert "need Flower 1.21 or newer: pip install 'fluffle[flower]'" in done.stderr
+    assert "need Flower 1.24 or newer: pip install 'fluffle[flower]'" in done.stderr

@@ -1,5 +1,5 @@
 """Imports Flower's classes from the modules in which the installed release has them. The oldest
-supported release is 1.21.
+supported release is 1.24.
 
 By default, Flower sends usage statistics. Processes of Fluffle do not send Flower's statistics.
 """
@@ -51,7 +51,7 @@ except ModuleNotFoundError as error:
     if str(error.name).partition(".")[0] != "flwr":
         raise
     raise UserError(
-        "Flower apps need Flower 1.21 or newer: pip install 'fluffle[flower]'"
+        "Flower apps need Flower 1.24 or newer: pip install 'fluffle[flower]'"
     ) from None
 
 try:
