@@ -11,6 +11,7 @@ import traceback
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import reduce
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -135,9 +136,10 @@ def load(folder: Path, place: str) -> Any:
                     "that the app needs"
                 )
         raise UserError(f"{place} cannot be loaded: {describe(error, 500)}{way}") from error
-    if not callable(getattr(found, name, None)):
+    app = reduce(lambda owner, part: getattr(owner, part, None), name.split("."), found)
+    if not callable(app):
         raise UserError(f"pyproject.toml names the app {name}, but {module} does not contain it")
-    return getattr(found, name)
+    return app
 
 
 @contextmanager

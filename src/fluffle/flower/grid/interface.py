@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from fluffle.flower.grid.post import Post, Turn
@@ -53,6 +54,9 @@ class _Open:
     turn: Turn
     #: The message without its content.
     head: Any
+    base_version: int
+    #: Whether the ServerApp has once stopped to wait for the reply.
+    is_late: bool = False
 
 
 class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
@@ -60,12 +64,16 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
     def __init__(self, post: Post, rounds: Rounds, experiment: Experiment) -> None:
         self.post = post
+        #: The app's ``time.time``.
+        self.unix_time: Callable[[], float] = time.time
         self._rounds = rounds
         self._clients = dict.fromkeys(map(str, range(experiment.task.clients)))
         self._hides_absent = post.is_virtual and experiment.participation.only_available
         self._run = Run.create_empty(1)
         self._lock = threading.RLock()
         self._open: dict[str, _Open] = {}
+        #: The messages whose time-out has passed. None: the reply is dropped.
+        self._late: dict[str, _Open | None] = {}
         self._listed = [node_of(client) for client in self._clients]
         #: The time of the last pull, and all messages that were pulled at that time.
         self._pulled: tuple[float, set[str]] = -1.0, set()
@@ -115,8 +123,10 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
                 self._rounds.sending()
                 turn = self.post.send(message)
                 self._rounds.sent(turn)
+                if self.post.is_virtual:  # the ClientApp has got the real time, which it lives in
+                    about.created_at = self.unix_time()
                 head = Message(error=Error(ErrorCode.UNKNOWN), metadata=about)
-                self._open[str(turn.number)] = _Open(turn, head)
+                self._open[str(turn.number)] = _Open(turn, head, self._rounds.version)
                 self._waits = 0
             ids.append(str(turn.number))
         return ids
@@ -125,7 +135,10 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
         """Returns the replies that have arrived, in the order of their messages."""
         with self._lock, fatal():
             self.post.catch_up()
-            ids = sorted(self._open.keys() & set(message_ids), key=int)
+            wanted = set(message_ids)
+            for one in wanted & self._late.keys():
+                self._take_up(one)
+            ids = sorted(self._open.keys() & wanted, key=int)
             self._pass_time_if_asked_again(ids)
             now = self.post.now()
             return self._close([one for one in ids if self._open[one].turn.ends_at <= now])
@@ -144,6 +157,7 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
         wait_with_others(wait)
         with self._lock, fatal():
+            self._set_aside([one for one in ids if self._open[one].turn.ends_at > self.post.now()])
             return self._close(ids)
 
     # ---- waiting
@@ -161,7 +175,7 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
         count = len(self._clients)
         now = self.post.now()
         times = [self.post.next_there(client) for client in self._clients if self._hides_absent]
-        later = [time for time in times if time > now]
+        later = [at for at in times if at > now]
         with fatal():
             if not later:
                 raise UserError(
@@ -199,13 +213,37 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
     # ---- replies
 
+    def _set_aside(self, ids: list[str]) -> None:
+        for one in ids:
+            message = self._open[one]
+            turn = self.post.set_aside(message.turn)
+            self._late[one] = replace(message, turn=turn, is_late=True) if turn else None
+
+    def _take_up(self, one: str) -> None:
+        if (message := self._late.pop(one)) is not None:
+            self.post.take_up(message.turn)
+            self._open[one] = message
+        elif not self.post.is_virtual:
+            _log.warning(
+                "The ServerApp pulls a reply after its time-out, but under the real clock such a "
+                "reply is dropped. Use push_messages and pull_messages, or --clock virtual.",
+                extra={"kind": "late"},
+            )
+
     def _close(self, ids: list[str]) -> list[Any]:
         replies = []
         for one in ids:
             message = self._open.pop(one)
-            self.post.close(message.turn)
+            turn = message.turn
+            self.post.close(turn)
             reply = _reply_to(message)
-            self._rounds.closed(message.turn, reply)
+            if message.is_late:
+                self._rounds.closed_late(turn, reply, message.base_version)
+            else:
+                self._rounds.closed(turn, reply)
+            if reply is not None and self.post.is_virtual:
+                took_s = turn.ends_at - turn.sent_at
+                reply.metadata.created_at = message.head.metadata.created_at + took_s
             if reply is not None:
                 set_message_id(reply.metadata, f"reply-{one}")
                 replies.append(reply)

@@ -45,6 +45,8 @@ class Entry:
     answer: Answer | None
     #: Under the real clock: why the ServerApp has not received a reply.
     missed: str = ""
+    #: Whether the ServerApp can pull the reply after its time-out. Release 0.3.0 dropped it.
+    may_be_late: bool = True
 
 
 class Journal:
@@ -62,12 +64,13 @@ class Journal:
             self._file.truncate(self.size)
 
     def find(self, turn: int) -> Entry | None:
-        """Returns the entry that an earlier start has written for this turn."""
+        """Returns the turn's newest entry, which may be from an earlier start."""
         if turn not in self._places:
             return None
         head, tensors = self._read(turn)
+        may_be_late = head.get("may_be_late", False)
         if "worker" not in head:
-            return Entry(head["digest"], None, head["missed"])
+            return Entry(head["digest"], None, head["missed"], may_be_late)
         reply = {name: array for name, array in tensors.items() if not name.startswith(_STATE)}
         state = {
             name.removeprefix(_STATE): array.copy()
@@ -76,7 +79,7 @@ class Journal:
         }
         kept = state if head["has_state"] else None
         answer = Answer(turn, reply=reply, state=kept, **{name: head[name] for name in _FACTS})
-        return Entry(head["digest"], answer, head["missed"])
+        return Entry(head["digest"], answer, head["missed"], may_be_late)
 
     def forget_failures(self, after: int) -> None:
         """Let clients try again that have failed after this turn."""
@@ -87,6 +90,7 @@ class Journal:
     def add(self, turn: int, entry: Entry) -> None:
         """Store what has become of a turn's message."""
         head: dict[str, Any] = {"digest": entry.digest, "missed": entry.missed}
+        head["may_be_late"] = entry.may_be_late
         tensors: Tensors = {}
         if (answer := entry.answer) is not None:
             head |= {name: getattr(answer, name) for name in _FACTS}
@@ -150,6 +154,7 @@ class Journal:
             self._file.writelines([_PREFIX.pack(turn, len(body), _checksum(turn, body)), body])
             self._file.flush()
         before = self.size
+        self._places[turn] = before + _PREFIX.size, len(body)
         self.size += _PREFIX.size + len(body)
         if before <= _LARGE_BYTES < self.size:
             _log.info(

@@ -7,7 +7,7 @@ As in every simulation, evaluations take no simulated time.
     sent ─> waits for the node ─┬─> the journal or the courier has its answer ─> the reply arrives
                                 ├─> the device drops out: "lost"
                                 └─> the message's time to live is over: "expired"
-    the ServerApp stops to wait for it: "late"
+    the ServerApp stops to wait for it: "late". Under the virtual clock, it can still pull the reply
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -63,6 +63,8 @@ class Turn:
     answer: Answer | None = None
     #: Whether an earlier start of the run has had this turn.
     is_repeated: bool = False
+    #: As ``Entry.may_be_late``.
+    may_be_late: bool = True
 
     @property
     def bytes_up(self) -> int:
@@ -172,6 +174,21 @@ class Post:
                 self._waiting[turn.client].remove(turn)
                 self._go_on(turn.client)
 
+    def set_aside(self, turn: Turn) -> Turn | None:
+        """Returns a small copy of a turn that is about to be late, for ``take_up``. None if its
+        reply cannot come later. Few apps ask for such a reply, so it waits only in the journal.
+        """
+        return replace(turn, answer=None) if self.is_virtual and turn.may_be_late else None
+
+    def take_up(self, turn: Turn) -> None:
+        """Give a turn from ``set_aside`` its answer back."""
+        with self._lock:
+            entry = self._folder.journal.find(turn.number)
+        if entry is not None:
+            turn.answer = entry.answer
+        elif not turn.missed:  # the journal was deleted
+            turn.missed = "expired"
+
     @cached_property
     def _courier(self) -> Courier:
         return self._make_courier()
@@ -224,6 +241,7 @@ class Post:
         if entry.digest != turn.digest:
             raise self._folder.cannot_continue("the ServerApp sends other messages")
         turn.is_repeated = True
+        turn.may_be_late = entry.may_be_late
         if entry.answer is not None:
             self._keep(turn, entry.answer)
         if self.is_virtual:

@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
@@ -150,7 +150,7 @@ class Rounds:
     def closed(self, turn: Turn, reply: Any) -> None:
         """A turn has ended. reply: what the ServerApp receives, or None."""
         base_version = self._bases.pop(turn.number)
-        counts = turn.kind == "train" or not (self._has_strategy or turn.kind in OBSERVING)
+        counts = self._counts(turn)
         has_result = reply is not None and reply.has_content()
         self._has_result |= has_result and turn.kind not in OBSERVING
         if has_result and counts:
@@ -172,6 +172,17 @@ class Rounds:
             self._add_dropout(turn)
         outcome = "failed" if has_failed else turn.missed or turn.kind
         self._add_traffic(outcome, turn.bytes_up, turn.bytes_down)
+
+    def closed_late(self, turn: Turn, reply: Any, base_version: int) -> None:
+        """The ServerApp receives the reply of a turn that has already ended as a dropout."""
+        if turn.answer is not None and reply.has_content() and self._counts(turn):
+            self._has_result = True
+            # The dropout has counted the bytes.
+            weightless = replace(turn, bytes_down=0, answer=replace(turn.answer, reply={}))
+            self._add_update(weightless, reply.content, base_version)
+
+    def _counts(self, turn: Turn) -> bool:
+        return turn.kind == "train" or not (self._has_strategy or turn.kind in OBSERVING)
 
     def finish(self, status: str, detail: str) -> None:
         """Record the end of the ServerApp."""

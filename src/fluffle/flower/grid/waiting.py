@@ -42,5 +42,7 @@ def on_the_clock(grid: FluffleGrid, places: Collection[str]) -> Iterator[None]:
         ):
             replace_member(stack, owner, name, ours)
         if grid.post.is_virtual:
-            VirtualTime(grid.post.now, grid.sleep).put_into(places, stack)
+            virtual = VirtualTime(grid.post.now, grid.sleep)
+            virtual.put_into(places, stack)
+            grid.unix_time = virtual.time
         yield
