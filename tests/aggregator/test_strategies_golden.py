@@ -6,6 +6,7 @@ The vectors in ``golden/*.json`` are written by ``golden/make.py``, which knows 
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -104,4 +105,14 @@ def test_the_script_writes_these_files_and_no_others(tmp_path: Path) -> None:
     copy.write_bytes((GOLDEN / "make.py").read_bytes())
     subprocess.run([sys.executable, copy], check=True)
     for name in STORIES:
-        assert (tmp_path / f"{name}.json").read_bytes() == (GOLDEN / f"{name}.json").read_bytes()
+        text, numbers = _apart(tmp_path / f"{name}.json")
+        stored_text, stored_numbers = _apart(GOLDEN / f"{name}.json")
+        assert text == stored_text
+        # The last bit of the C library's logarithm and cosine depends on the processor.
+        assert numbers == pytest.approx(stored_numbers, rel=1e-12, abs=1e-14)
+
+
+def _apart(file: Path) -> tuple[list[str], list[float]]:
+    """Returns the text around a file's fractions, and the fractions."""
+    parts = re.split(r"(-?\d+\.\d+(?:e-?\d+)?)", file.read_text())
+    return parts[::2], [float(part) for part in parts[1::2]]
