@@ -72,13 +72,32 @@ def saved() -> Callable[[], None]:
     of_python = random.getstate()
     of_numpy = np.random.get_state()
     torch = sys.modules.get("torch")
-    of_torch = torch.get_rng_state() if torch else None
+    restore_torch = _saved_torch(torch) if torch else None
 
     def restore() -> None:
         random.setstate(of_python)
         np.random.set_state(of_numpy)
-        if torch:
-            torch.set_rng_state(of_torch)
+        if restore_torch:
+            restore_torch()
+
+    return restore
+
+
+def _saved_torch(torch: Any) -> Callable[[], None]:
+    """As ``saved``, for PyTorch, which has a generator on each device."""
+    of_cpu = torch.get_rng_state()
+    # To ask earlier would start CUDA, which takes memory on the card.
+    of_cards = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else None
+    of_mac = torch.mps.get_rng_state() if torch.backends.mps.is_available() else None
+
+    def restore() -> None:
+        torch.set_rng_state(of_cpu)
+        if of_cards is None:  # they had only their seed
+            torch.cuda.manual_seed_all(torch.initial_seed())
+        else:
+            torch.cuda.set_rng_state_all(of_cards)
+        if of_mac is not None:
+            torch.mps.set_rng_state(of_mac)
 
     return restore
 

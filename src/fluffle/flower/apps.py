@@ -11,7 +11,6 @@ import traceback
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import reduce
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -136,7 +135,9 @@ def load(folder: Path, place: str) -> Any:
                     "that the app needs"
                 )
         raise UserError(f"{place} cannot be loaded: {describe(error, 500)}{way}") from error
-    app = reduce(lambda owner, part: getattr(owner, part, None), name.split("."), found)
+    app: Any = found
+    for part in name.split("."):
+        app = getattr(app, part, None)
     if not callable(app):
         raise UserError(f"pyproject.toml names the app {name}, but {module} does not contain it")
     return app
