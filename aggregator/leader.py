@@ -44,6 +44,7 @@ from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.disk_space import room_for_updates
 from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.facts.sums import Traffic
+from fluffle.aggregator.ledger.facts.verdicts import newest_verdicts
 from fluffle.aggregator.ledger.record import MAX_DEVICE_NAME, record_device
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.observers.base import Observer
@@ -73,6 +74,7 @@ from fluffle.schemas.messages import MAX_STALENESS, FromWorker
 from fluffle.schemas.run_status import TRAINED_ON
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
 from fluffle.schemas.tensors import spec
+from fluffle.schemas.verdicts import verdict_headers
 
 _log = logging.getLogger(__name__)
 
@@ -470,8 +472,15 @@ class Leader:
         self._ahead = None
         if envelope is None or envelope.content is not model:
             envelope = self._envelope(model)
+        if sites := self._experiment.residents:
+            run_id = model.run.run_id
+            told = verdict_headers(run_id, newest_verdicts(self._ledger, run_id, sites))
+            envelope = replace(envelope, headers={**envelope.headers, **told})
         if model.asks_for_weights:
-            _log.info("waiting for an evaluator to make the weights of version 0")
+            _log.info(
+                "waiting for an evaluator to make the weights of version 0. Without an evaluator, "
+                "start the aggregator with --initial FILE"
+            )
         else:
             self._intake.fit(envelope)
             hold_s = self._experiment.aggregation.hold_s

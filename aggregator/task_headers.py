@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from fluffle.plugins.task_code import file_name, is_in_file, task_sha256
 from fluffle.schemas import Event, Experiment
 from fluffle.schemas.run_task import CHECKS_TASK, RunTask
+from fluffle.schemas.studies import privacy_promises
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +30,11 @@ def task_headers(run_id: str, experiment: Experiment, code: Path) -> dict[str, i
             file_name(name),
             code.resolve(),
         )
-    return RunTask(run_id, experiment.experiment.name, sha256).headers()
+    run = RunTask(run_id, experiment.experiment.name, sha256)
+    if experiment.residents:
+        promises = tuple(privacy_promises(experiment).items())
+        run = replace(run, study_sha256=task_sha256(name, code, own_first=True), promises=promises)
+    return run.headers()
 
 
 def warn_if_unchecked(event: Event, headers: Mapping[str, int | str]) -> None:

@@ -18,6 +18,8 @@ from typing import Any
 from fluffle.base.errors import UserError, printable
 from fluffle.base.sizes import MIB
 
+#: In how many federations one site can take part.
+MAX_FEDERATIONS = 4
 #: How often a message may return to its queue. After that, the broker dead-letters it.
 DELIVERY_LIMIT = 20
 #: How many times a person may read a rejected message before the broker deletes it: so many that

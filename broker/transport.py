@@ -72,7 +72,7 @@ class Envelope:
     @classmethod
     def of_letter(cls, letter: Letter) -> Envelope:
         """Returns an envelope with this letter. Raises: UserError if the letter is too large."""
-        return cls(letter.body(), letter.kind)
+        return cls(letter.body(), letter.kind, headers=letter.headers())
 
     @property
     def body(self) -> Buffer:
@@ -302,8 +302,10 @@ class Letterbox(Protocol):
         that the broker still has come again.
         """
 
-    def send(self, envelope: Envelope) -> None:
-        """Send a letter to the organiser. It is repeated until the broker has confirmed it."""
+    def send(self, envelope: Envelope, is_allowed: Callable[[], bool]) -> None:
+        """Send a letter to the organiser. It is repeated until the broker has confirmed it, or
+        until ``is_allowed`` returns False. Any thread may call this function.
+        """
 
 
 class HelperPort(Protocol):

@@ -6,6 +6,7 @@ that they do not know, so a release can add kinds.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, Protocol, Self
 
 from pydantic import ValidationError
@@ -29,6 +30,10 @@ class Received(Protocol):
     def body(self) -> Buffer:
         """The message's bytes."""
 
+    @property
+    def headers(self) -> Mapping[str, int | str]:
+        """What earlier releases would refuse in the body."""
+
 
 class Letter(Strict):
     """The base class of all letters."""
@@ -36,9 +41,19 @@ class Letter(Strict):
     #: The letter's type in the protocol and in RabbitMQ's UI.
     kind: ClassVar[str]
 
+    def headers(self) -> dict[str, int | str]:
+        """Returns the fields that travel outside the body."""
+        return {}
+
+    def _json(self) -> str:
+        return self.model_dump_json()
+
+    def _with_headers(self, headers: Mapping[str, int | str]) -> Self:
+        return self
+
     def body(self) -> bytes:
         """Returns the letter's bytes. Raises: UserError if there are too many."""
-        body = self.model_dump_json().encode()
+        body = self._json().encode()
         if len(body) > MAX_LETTER_BYTES:
             raise UserError(
                 f"the {self.kind} has {human_bytes(len(body))}, but at most "
@@ -52,6 +67,6 @@ class Letter(Strict):
         if received.type != cls.kind or len(received.body) > MAX_LETTER_BYTES:
             return None
         try:
-            return cls.model_validate_json(bytes(received.body))
+            return cls.model_validate_json(bytes(received.body))._with_headers(received.headers)
         except ValidationError:
             return None

@@ -52,6 +52,18 @@ class Plan(Table):
     _code: Path | None = PrivateAttr(None)
     _data: Path | None = PrivateAttr(None)
     _run: RunTask | None = PrivateAttr(None)
+    _task_seed: int | None = PrivateAttr(None)
+
+    @property
+    def task_seed(self) -> int:
+        """The task's ``self.seed``: the run's seed, unless a site has chosen its own."""
+        return self.seed if self._task_seed is None else self._task_seed
+
+    def with_task_seed(self, seed: int) -> Plan:
+        """Returns this plan with another ``task_seed``, which is never sent."""
+        plan = self.model_copy()
+        plan._task_seed = seed
+        return plan
 
     @property
     def run(self) -> RunTask | None:

@@ -8,8 +8,11 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from fluffle.schemas.protection import promise_headers, promises_in
+
 _EXPERIMENT = "experiment"
 _SHA256 = "task_sha256"
+_STUDY_SHA256 = "study_sha256"
 #: A header of a site's event "joined". Sites of earlier releases check no task, and lack it.
 CHECKS_TASK = "checks_task"
 
@@ -24,10 +27,19 @@ class RunTask:
     #: The hash of the task's files (``plugins.task_code``). "": the aggregator does not have these
     #: files. None: the run requires no certain task, or its aggregator is of an earlier release.
     sha256: str | None = None
+    #: The hash of the files as a study has them: with those that an installed package hides here.
+    study_sha256: str = ""
+    #: What the aggregator says about its ``[privacy]`` (``schemas.protection``).
+    promises: tuple[tuple[str, str], ...] = ()
 
     def headers(self) -> dict[str, int | str]:
         """Returns the headers from which ``of`` makes this object."""
-        return {} if self.sha256 is None else {_EXPERIMENT: self.experiment, _SHA256: self.sha256}
+        if self.sha256 is None:
+            return {}
+        headers: dict[str, int | str] = {_EXPERIMENT: self.experiment, _SHA256: self.sha256}
+        if self.study_sha256 not in ("", self.sha256):
+            headers[_STUDY_SHA256] = self.study_sha256
+        return headers | promise_headers(dict(self.promises))
 
     @classmethod
     def of(cls, run_id: str, headers: Mapping[str, int | str]) -> RunTask:
@@ -35,5 +47,6 @@ class RunTask:
         experiment = str(headers.get(_EXPERIMENT))
         sha256 = str(headers.get(_SHA256))
         if re.fullmatch(r"[\w.-]{1,64}", experiment) and re.fullmatch("([0-9a-f]{64})?", sha256):
-            return cls(run_id, experiment, sha256)
+            of_study = str(headers.get(_STUDY_SHA256, ""))
+            return cls(run_id, experiment, sha256, of_study, tuple(promises_in(headers).items()))
         return cls(run_id)

@@ -15,9 +15,11 @@ from pydantic import Field, model_validator
 
 from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import CodeFiles, code_sha256
+from fluffle.schemas.experiment import Experiment
 from fluffle.schemas.fields import Strict
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.plan import Plan
+from fluffle.schemas.protection import keeps, promise_headers, promises_in
 from fluffle.schemas.tables.participation import Resident
 
 MAX_FILES = 100
@@ -25,6 +27,8 @@ MAX_PURPOSE = 2000
 MAX_REASON = 200
 #: A site tells the organiser about this many studies, the newest ones.
 MAX_TOLD = 500
+MAX_USES = 2**54
+_TRAININGS = "trainings"
 
 Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 #: A name that stays inside a folder, and means the same file on every system.
@@ -46,6 +50,8 @@ class Study(Strict):
     files: dict[_FileName, str] = Field(max_length=MAX_FILES)
     #: The result of ``site_settings``.
     settings: dict[str, str] = Field(max_length=500)
+    #: The result of ``promises_of``. Sites of 0.3.0 do not see them.
+    promises: dict[str, str] = Field(default_factory=dict, max_length=32)
 
     @model_validator(mode="after")
     def _can_be_read(self) -> Self:
@@ -61,26 +67,42 @@ class Study(Strict):
     @property
     def sha256(self) -> str:
         """The hash by which people approve this study."""
-        return hashlib.sha256(json.dumps(self.model_dump(), sort_keys=True).encode()).hexdigest()
+        fields = self.model_dump(exclude_defaults=True)
+        return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
+
+    @property
+    def earlier_sha256(self) -> str:
+        """The hash that sites of 0.3.0 give this study."""
+        return self.model_copy(update={"promises": {}}).sha256
 
     @property
     def code(self) -> CodeFiles:
         """The bytes of the files."""
         return {name: text.encode() for name, text in self.files.items()}
 
+    @property
+    def modules(self) -> set[str]:
+        """The files that the task imports. Its own file may be called like a package it uses."""
+        return self.files.keys() - {self.task.partition(":")[0]}
+
     def has_task_of(self, plan: Plan) -> bool:
         """Returns whether the plan's run has this study's name and code."""
         return (
             plan.run is not None
             and plan.run.experiment == self.name
-            and plan.run.sha256 == code_sha256(self.code)
+            and code_sha256(self.code) in (plan.run.sha256, plan.run.study_sha256)
             and plan.task.name.rpartition(":")[2] == self.task.partition(":")[2]
         )
 
     def other_settings(self, plan: Plan) -> list[str]:
-        """Returns the keys in which the plan differs from this study."""
-        differing = site_settings(plan).items() ^ self.settings.items()
-        return sorted({key for key, _ in differing})
+        """Returns the keys in which the plan differs from this study, except by more protection."""
+        approved = self.promises | self.settings
+        found = _terms(plan)
+        return sorted(k for k in approved | found if not keeps(k, approved.get(k), found.get(k)))
+
+    def is_exactly(self, plan: Plan) -> bool:
+        """Returns whether the plan has this study's settings, and no more protection."""
+        return self.promises | self.settings == _terms(plan)
 
 
 class Proposal(Letter):
@@ -92,6 +114,21 @@ class Proposal(Letter):
     sites: tuple[Resident, ...] = Field(max_length=500)
     #: Seconds since 1970. A proposal that is sent again is a new letter, which sites answer again.
     sent_at: float = Field(ge=0, lt=1e11)
+    #: For how many trainings the organiser asks. Organisers with 0.3.0 do not say it.
+    trainings: int | None = Field(None, ge=1, le=MAX_USES)
+
+    def headers(self) -> dict[str, int | str]:
+        """See ``Letter``."""
+        asked = {} if self.trainings is None else {_TRAININGS: self.trainings}
+        return {**promise_headers(self.study.promises), **asked}
+
+    def _json(self) -> str:
+        return self.model_dump_json(exclude={"trainings": True, "study": {"promises"}})
+
+    def _with_headers(self, headers: Mapping[str, int | str]) -> Self:
+        study = self.study.model_copy(update={"promises": promises_in(headers)})
+        more = {"study": study, "trainings": headers.get(_TRAININGS)}
+        return self.model_validate(dict(self) | more)
 
 
 class Standing(Strict):
@@ -124,6 +161,28 @@ def site_settings(plan: Plan) -> dict[str, str]:
         masked = plan.secure.model_dump(include={"helper_key", "min_clients"})
         settings["secure_aggregation"] = masked
     return dict(_flat(settings))
+
+
+def privacy_promises(experiment: Experiment) -> dict[str, str]:
+    """Returns what the aggregator does for ``[privacy]``. A site cannot see whether it does."""
+    if experiment.privacy is None:
+        return {}
+    keys = {"clip_norm", "noise_multiplier", "mechanism"}
+    if experiment.privacy.noise == "system":  # the stronger of the two values
+        keys.add("noise")
+    return dict(_flat({"privacy": experiment.privacy.model_dump(include=keys)}))
+
+
+def promises_of(plan: Plan, privacy: Mapping[str, str]) -> dict[str, str]:
+    """Returns the protection that ``site_settings`` leaves out. privacy: ``privacy_promises``."""
+    keys = {"max_weight", "signed"}
+    masked = plan.secure.model_dump(include=keys, exclude_none=True) if plan.secure else {}
+    declared = {key: text for key, text in privacy.items() if key.startswith("privacy.")}
+    return dict(sorted([*declared.items(), *_flat({"secure_aggregation": masked})]))
+
+
+def _terms(plan: Plan) -> dict[str, str]:
+    return promises_of(plan, dict(plan.run.promises if plan.run else ())) | site_settings(plan)
 
 
 def _flat(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -49,7 +49,8 @@ class StatusObserver(Observer):
             return
         self._due = time.monotonic() + EVERY_S
         takers = self._port.depths().get("assignments", (0, None))[1]
-        self._presence.watch(takers, len(self._coordinator.turns.open))
+        has_pool = self._coordinator.experiment.task.clients > 0  # sites need no worker
+        self._presence.watch(takers, len(self._coordinator.turns.open) if has_pool else 0)
         body = self.now().body()
         self._port.show(body)
         part = self._file.with_suffix(".tmp")

@@ -16,10 +16,10 @@ from typing import Any, Literal
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.admin.permissions import Rights
-from fluffle.broker.topology import REJECTED_TTL_S, Topology
+from fluffle.broker.topology import MAX_FEDERATIONS, REJECTED_TTL_S, Topology
 
-#: A site has two connections, and up to four while it reconnects.
-SITE_LIMITS = {"max-connections": 4, "max-channels": 16}
+#: In each federation, a site has two connections, and up to four while it reconnects.
+SITE_LIMITS = {"max-connections": 4 * MAX_FEDERATIONS, "max-channels": 16 * MAX_FEDERATIONS}
 
 
 @dataclass(frozen=True)

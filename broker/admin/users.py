@@ -40,7 +40,7 @@ def beside_others(
     redraw: Collection[str] = (),
 ) -> dict[str, Any]:
     """Returns the definitions with one change: users who already exist on the broker keep their
-    tags and their password.
+    tags, their password, and their rights.
 
     redraw: the existing users that get a new password.
     Raises: UserError if an existing user may belong to another application; otherwise as
@@ -57,7 +57,19 @@ def beside_others(
         if name not in redraw and not _is_password(passwords[name], existing):
             raise UserError(name_exists(name, certificate=not passwords[name]))
         users.append({**user, **{key: existing[key] for key in keys}})
-    return {**definitions, "users": users}
+    permissions = [_with_earlier(management, new) for new in definitions["permissions"]]
+    return {**definitions, "users": users, "permissions": permissions}
+
+
+def _with_earlier(management: Management, new: Mapping[str, str]) -> dict[str, str]:
+    """Returns a user's new rights together with the present ones, such as in other federations."""
+    place = "/".join(quote(new[key], safe="") for key in ("vhost", "user"))
+    earlier = management.read(f"permissions/{place}") or {}
+    rights = dict(new)
+    for right in ("configure", "write", "read"):
+        if old := earlier.get(right):
+            rights[right] = old if new[right] in old else f"{old}|{new[right]}"
+    return rights
 
 
 def _is_password(password: str, user: Mapping[str, Any]) -> bool:

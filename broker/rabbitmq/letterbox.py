@@ -80,5 +80,5 @@ class RabbitMQLetterbox:
                     return delivery.envelope
         return None
 
-    def send(self, envelope: Envelope) -> None:
-        self._publisher.post(self._route, [envelope], None)
+    def send(self, envelope: Envelope, is_allowed: Callable[[], bool]) -> None:
+        self._publisher.post(self._route, [envelope], None, is_allowed)

@@ -58,6 +58,8 @@ class _Outgoing:
     instead: Route | None = None
     state: _State = _State.WAITING
     error: Exception | None = None
+    #: Asked before each attempt to send the message. False drops it.
+    is_allowed: Callable[[], bool] | None = None
 
     @property
     def settled(self) -> bool:
@@ -195,13 +197,21 @@ class Publisher(RobustChannel):
         except MessageTooLarge:
             return None
 
-    def post(self, route: Route, envelopes: Sequence[Envelope], expires_s: float | None) -> None:
+    def post(
+        self,
+        route: Route,
+        envelopes: Sequence[Envelope],
+        expires_s: float | None,
+        is_allowed: Callable[[], bool] | None = None,
+    ) -> None:
         """Publish messages in the background. Messages that the broker has not confirmed are
-        sent again after a reconnect.
+        sent again after a reconnect, unless ``is_allowed`` returns False.
 
         Any thread may call this method. Raises: MessageTooLarge.
         """
         batch = [self._outgoing(route, envelope, expires_s) for envelope in envelopes]
+        for out in batch:
+            out.is_allowed = is_allowed
         with self.link.changed:
             self._waiting.update((out.number, out) for out in batch)
         self.link.call(self._pump)
@@ -293,7 +303,7 @@ class Publisher(RobustChannel):
         with self.link.changed:
             if self._waiting and not self.may_send():
                 self._recall()
-            waiting = list(self._waiting.values())
+            waiting = [o for o in self._waiting.values() if o.is_allowed is None or o.is_allowed()]
             self._waiting = {}
             for out in waiting:
                 out.state = _State.SENT

@@ -160,9 +160,10 @@ class RobustChannel:
 def _fatal(error: ChannelClosedByBroker, has_stood: bool) -> Exception | None:
     if error.reply_code == ACCESS_REFUSED:
         return AccessRefused(
-            f"RabbitMQ refused a permission that Fluffle needs: {error.reply_text}. If an earlier "
-            "release created this user, run `fluffle broker users` again, with the same options. "
-            "This command gives the user the permissions that this release needs"
+            f"RabbitMQ refused a permission that Fluffle needs: {error.reply_text}. Check the "
+            "name of the federation. To give the user its permissions in this federation, run "
+            "`fluffle broker users` again, or for a site `fluffle site invite`, with the same "
+            "options"
         )
     if error.reply_code == PRECONDITION_FAILED and "user_id property" in error.reply_text:
         return AccessRefused(

@@ -52,6 +52,7 @@ class RabbitMQWorkerPort(Port):
         super().__init__(settings, f"worker {worker_id}")
         self._worker_id = worker_id
         self._newest = Newest()
+        self._is_paced = False
         self._mailbox: tuple[object, Queue] | None = None
         #: The order of the newest model that a turn needs and that has not arrived.
         self._owed: Order | None = None
@@ -89,9 +90,12 @@ class RabbitMQWorkerPort(Port):
             self._consuming.attach(self._assignments.link_up)
         self._consuming.call(self._bind_again)
 
-    def pace(self, bytes_a_second: int) -> None:
-        """Limit the speed at which updates are sent from now on (only on Linux)."""
-        rate = struct.pack("I", min(bytes_a_second, _MAX_PACE))
+    def pace(self, bytes_a_second: int | None) -> None:
+        """Limit the speed at which updates are sent from now on (only on Linux). None: no limit."""
+        if bytes_a_second is None and not self._is_paced:
+            return
+        self._is_paced = True
+        rate = struct.pack("I", min(bytes_a_second or _MAX_PACE, _MAX_PACE))
 
         def limit() -> None:
             if (connection := self._publishing.connection) is not None:

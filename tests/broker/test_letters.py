@@ -53,11 +53,11 @@ def test_letters_wait_for_their_readers_and_name_their_senders(
         wait_until(lambda: got.extend(filter(None, [letterbox.receive()])) or len(got) == 2)
         assert [Note.of(envelope) for envelope in got] == sent
         # And of its answers, the newest valid one is read, under its name
-        letterbox.send(Envelope(b"{" * 100_000, Note.kind))
-        letterbox.send(Envelope(b" " * (MAX_LETTER_BYTES + 1), Note.kind))
+        letterbox.send(Envelope(b"{" * 100_000, Note.kind), lambda: True)
+        letterbox.send(Envelope(b" " * (MAX_LETTER_BYTES + 1), Note.kind), lambda: True)
         answer = Note(text="yes")
         for note in (Note(text="no"), answer):
-            letterbox.send(Envelope.of_letter(note))
+            letterbox.send(Envelope.of_letter(note), lambda: True)
         found = letters_from_sites(
             centre,
             federation,

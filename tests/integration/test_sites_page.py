@@ -68,6 +68,7 @@ def make_users(node: Node, words: list[str]) -> None:
 
 def kinds(text: str) -> set[str]:
     """What kinds of lines these are: without times, names and numbers."""
+    text = re.sub(r"(?<=updates counted)[^;]*", "", text)  # the rest depends on timing
     bare = re.sub(r"run \S+|\d[\d.,:]*%?|\b[kM]B\b", "", text)
     return {" ".join(line.split()) for line in bare.splitlines()}
 

@@ -199,13 +199,18 @@ def test_a_site_can_turn_proposals_off(wards: Federation) -> None:
     assert not (folder / "studies").exists()
 
 
-def test_sites_and_aggregators_of_0_2_0_work_with_these(wards: Federation, tmp_path: Path) -> None:
-    # Given the earlier release, a site of each release, and a proposal on the broker
-    archive = ["git", "archive", "--output", tmp_path / "earlier.tar", RELEASE_0_2_0]
+def unpack(release: str) -> None:
+    """Write an earlier release into the folder "earlier"."""
+    archive = ["git", "archive", "--output", Path("earlier.tar").absolute(), release]
     if subprocess.run(archive, cwd=ROOT, capture_output=True).returncode:
-        pytest.skip(f"this clone has no commit {RELEASE_0_2_0}: git fetch --unshallow")
+        pytest.skip(f"this clone has no commit {release}: git fetch --unshallow")
     with tarfile.open("earlier.tar") as tree:
         tree.extractall("earlier", filter="tar")
+
+
+def test_sites_and_aggregators_of_0_2_0_work_with_these(wards: Federation, tmp_path: Path) -> None:
+    # Given the earlier release, a site of each release, and a proposal on the broker
+    unpack(RELEASE_0_2_0)
     both = ("--set", 'participation.residents=["lab-1", "lab-2"]')
     wards.propose("new", *both)
     ours = wards.site("lab-1", "../old.py:Ward", "[evaluation]\n")

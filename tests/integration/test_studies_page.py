@@ -141,11 +141,11 @@ def examples_of(site: str, run: str) -> set[int]:
 
 def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     # Given three hospitals without a task, whose sites are started once
-    reader.types("broker users")
+    reader.types("--no-pool --api $API")
     subprocess.run([sys.executable, *reader.words("make_data.py")], check=True)
     for site in HOSPITALS:
-        reader.types("site invite", site)
-        reader.types("site init", site)
+        reader.types("policy.toml --api $API", site)
+        reader.types("init north.invitation.json north", site)
         reader.leaves_running("site join", site)
     reader.export("export FLUFFLE_TLS_CA")
     reader.leaves_running("fluffle evaluator")
@@ -155,9 +155,11 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     reader.proposes("readmit")
     for site in HOSPITALS:
         assert "class Logistic(ArrayTask):" in reader.types("site studies north HASH", site)
+        reader.types("--html", site)
         reader.types("site approve north", site)
     statistics = reader.waits_for("fluffle statistics")
-    assert example(PAGE, "creatinine") in statistics
+    with_noise = re.sub(r"\d+(\\\.\d+)?", "[0-9.]+", re.escape(example(PAGE, "creatinine")))
+    assert re.search(with_noise, statistics)
 
     # When the site with the wrong unit joins anyway, then its metrics give it away
     reader.waits_for("participation.residents")
@@ -199,6 +201,9 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     assert not kept_model("west", "diabetes").exists()
 
     # When a site withdraws, then the organiser sees that
+    for line in ("users passwords --no-pool --federation", "--out north-2", "init north-2"):
+        reader.types(line)
+    wait_until(Path("north/federations/second/audit.jsonl").exists, *reader.services)
     reader.types("site withdraw south")
     wait_until(lambda: "south  withdrawn" in reader.types("study status"), *reader.services)
     for run in ("readmit", "readmit-2", "diabetes"):

@@ -4,11 +4,13 @@ site's data.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from fluffle.base.sizes import human_bytes
 from fluffle.schemas import ClientUpdate
+from fluffle.schemas.verdicts import COUNTED
 
 
 @dataclass
@@ -22,8 +24,12 @@ class Contribution:
     run_id: str
     updates: int = 0
     failures: int = 0
-    #: The number of updates that were already too old to count when the site sent them.
-    too_stale: int = 0
+    #: The number of updates that the policy has kept at the site.
+    withheld: int = 0
+    #: The ids of the sent updates about which the aggregator has said nothing yet.
+    open: set[str] = field(default_factory=set)
+    #: How many updates have counted, and how many were rejected for each reason.
+    verdicts: Counter[str] = field(default_factory=Counter)
     examples: int = 0
     train_s: float = 0.0
     bytes_up: int = 0
@@ -36,9 +42,30 @@ class Contribution:
     def add(self, update: ClientUpdate, size: int) -> None:
         """Count an update that the site has sent."""
         self.updates += 1
+        self.open.add(update.update_id)
         self.bytes_up += size
         self.examples += update.examples
         self.train_s += update.train_s
+
+    def hear(self, verdicts: Mapping[str, str]) -> dict[str, str]:
+        """Count the aggregator's verdicts. Returns those that are news about this site."""
+        news = {name: verdict for name, verdict in verdicts.items() if name in self.open}
+        self.open -= news.keys()
+        self.verdicts.update(news.values())
+        return news
+
+    def facts(self) -> dict[str, object]:
+        """Returns what has become of the updates, for programs."""
+        return {
+            "sent": self.updates,
+            "counted": self.verdicts[COUNTED],
+            "rejected": self._rejected(),
+            "without_verdict": len(self.open),
+            "withheld": self.withheld,
+        }
+
+    def _rejected(self) -> dict[str, int]:
+        return {reason: count for reason, count in self.verdicts.items() if reason != COUNTED}
 
     def measured(self, metric: str, of_global: float, of_local: float) -> None:
         """Record the global and the local model's metric on held-out examples."""
@@ -53,14 +80,15 @@ class Contribution:
 
     def summary(self) -> str:
         """Returns the totals as one line."""
-        sent = (
-            f"{self.updates} updates, trained on {self.examples:,} examples in {self.train_s:.1f} s"
-        )
-        failed = f", {self.failures} failed trainings" if self.failures else ""
-        if self.too_stale:
-            failed += f", {self.too_stale} updates were too old to count"
+        counts = {f"rejected ({reason})": count for reason, count in self._rejected().items()}
+        counts["without a verdict"] = len(self.open)
+        counts["more withheld by the policy"] = self.withheld
+        counts["failed trainings"] = self.failures
+        others = "".join(f", {count} {what}" for what, count in counts.items() if count)
+        sent = f"{self.verdicts[COUNTED]} of {self.updates} updates counted{others}"
+        trained = f"trained on {self.examples:,} examples in {self.train_s:.1f} s"
         size = f"{human_bytes(self.bytes_up)} sent, {human_bytes(self.bytes_down)} received"
-        line = f"contributed to run {self.run_id}: {sent}{failed}; {size}"
+        line = f"contributed to run {self.run_id}: {sent}; {trained}; {size}"
         if not self.metric:
             return line
         before, after, own = (

@@ -21,6 +21,9 @@ gate::
 With secure aggregation, a masked update cannot be checked. So the service gives the gate an
 unmasked update. The gate checks the tensors, and then masks them.
 
+The gate looks at the policy's file before each message. If the file changes while a message waits
+for the broker, the message is recalled and judged again. A letter is dropped instead.
+
 ``fluffle worker --client-id`` has the same gate, with an open policy and without an audit log.
 
 After a restart, the gate reads from the audit log what the site has already sent. So the policy's
@@ -38,7 +41,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import datetime
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -61,10 +64,11 @@ from fluffle.schemas.tables.steps import Clip
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.policy import OpenPolicy, SitePolicy
+from fluffle.worker.site.policy_file import PolicyFile
+from fluffle.worker.site.task_choice import Choice
+from fluffle.worker.site.usage import USES, Usage, Use, mark_of
 
 _log = logging.getLogger(__name__)
-
-L = TypeVar("L", bound=Letter)
 
 DAY_S = 24 * 3600.0
 HOUR_S = 3600.0
@@ -102,7 +106,7 @@ class Gate:
     def __init__(
         self,
         port: WorkerPort,
-        policy: SitePolicy = OpenPolicy(),  # noqa: B008 frozen
+        policy: SitePolicy | PolicyFile = OpenPolicy(),  # noqa: B008 frozen
         audit: AuditLog | None = None,
         *,
         signing_key: bytes | None = None,
@@ -115,9 +119,16 @@ class Gate:
         Raises: UserError if the log's chain is broken.
         """
         self._port = port
-        self._policy = policy
+        self._file = policy if isinstance(policy, PolicyFile) else None
+        self._policy = policy.policy if isinstance(policy, PolicyFile) else policy
+        #: How often the policy's file has changed.
+        self.policy_changes = 0
+        #: What the results that the service submits are made with; None between runs.
+        self.choice: Choice | None = None
+        self._usage = Usage()
+        self._is_approved: Callable[[], bool] = lambda: True
         self._audit = audit
-        self._masker = Masker(policy.helper.key if policy.helper else "", signing_key)
+        self._signing_key = signing_key
         self._clock = clock
         self._letterbox = letterbox
         #: The hashes of all letters that the site has ever received.
@@ -127,19 +138,27 @@ class Gate:
         #: Each message that was sent in the last day, in the order of time.
         self._sent: deque[_Sent] = deque()
         self.rho = 0.0
-        #: For each (run, version, attempt): the plan, and the policy's objection to this plan.
-        self._plans: dict[tuple[str, int, int], tuple[Plan, str]] = {}
+        #: For each (run, version, attempt): the plan.
+        self._plans: dict[tuple[str, int, int], Plan] = {}
         #: The newest model, and the hashes of the last models that were written to the audit log.
         self._newest: Envelope | None = None
         self._logged: deque[str] = deque(maxlen=_MODELS)
         self._said = ""
+        logged_policy = None
         for entry in audit.entries() if audit is not None else ():
             self._date_by(entry["at"])
             if entry.get("what") == "sending":
                 sent = _Sent(entry["at"], entry["bytes"], entry.get("type", ""))
                 self._count(sent, entry.get("rho"))
+                self._usage.add(entry)
             elif entry.get("what") == "letter":
                 self._letters.add(entry["body_sha256"])
+            elif entry.get("what") == "policy":
+                logged_policy = entry.get("policy")
+        if self._file is not None:
+            self.submit_only_if(self._is_approved)
+            if logged_policy != self._policy.record()["policy"]:
+                self.record("policy", **self._policy.record())
 
     # ---- what comes in
 
@@ -155,22 +174,35 @@ class Gate:
 
     def objection_to(self, model: GlobalModel) -> str:
         """Returns the policy's objection to training a model, or ""."""
-        plan = model.plan
+        return self._objection(model.plan)
+
+    def _objection(self, plan: Plan) -> str:
         return (
             self._masker.objection_to(plan)
             or self._policy.objection_to(plan)
             or self._too_dear(self._policy.cost_of(plan))
         )
 
+    def used_up(self, use: Use) -> str:
+        """Returns why the approval of ``choice`` covers no further use of this kind, or ""."""
+        approval = self.choice.approval if self.choice else None
+        return self._usage.objection(approval, use) if approval else ""
+
     def newest_model(self) -> Envelope | None:
         """Returns the newest model so far. Writes this model to the audit log first."""
         return self._received(self._port.newest_model())
+
+    @property
+    def last_model(self) -> Envelope | None:
+        """The model that this gate has returned last."""
+        return self._newest
 
     def wait_model(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
         """Waits for a model that is newer than ``newer_than``, and returns the newest model.
         Returns None if no such model arrives within ``timeout_s``, or if the policy forbids sending
         now.
         """
+        self._refresh()
         closed = self._closed()
         if closed:
             self._say(f"{closed}; waiting")
@@ -182,6 +214,7 @@ class Gate:
         """Returns a letter that the site has never received before, and writes it to the audit log.
         Returns None if there is none, or if the policy would forbid an answer now.
         """
+        self._refresh()
         while self._letterbox is not None and self.sends_letters:
             envelope = self._letterbox.receive()
             if envelope is None:
@@ -215,6 +248,15 @@ class Gate:
         """Send the message if the policy allows it. If the policy forbids the message, write the
         reason to the audit log. Raises: as ``WorkerPort.submit``.
         """
+        while True:
+            self._refresh()
+            try:
+                return self._submit(envelope)
+            except Recalled:
+                if not self._is_approved() or self._file is None:
+                    raise
+
+    def _submit(self, envelope: Envelope) -> None:
         try:
             rho, leaving = self._judge(envelope)
         except _Withheld as why:
@@ -222,9 +264,12 @@ class Gate:
             _log.warning(f"not sent: {why}")
             return
         # Log the message before it leaves, and count it even if the broker never confirms it.
-        cost = {} if rho is None else {"rho": rho}
+        cost: dict[str, Any] = {} if rho is None else {"rho": rho}
+        if self.choice is not None and self.choice.approval is not None:
+            cost |= mark_of(self.choice.approval)
         self._log("sending", leaving, **cost)
         self._count(_Sent(self._clock(), leaving.size, leaving.type), rho)
+        self._usage.add({"type": leaving.type, **cost})
         try:
             self._port.submit(leaving)
         except Recalled:
@@ -235,10 +280,15 @@ class Gate:
 
     def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
         """From now on, a message that waits for the broker is recalled if this returns False."""
-        self._port.submit_only_if(is_allowed)
+        self._is_approved = is_allowed
+        file = self._file
+        self._port.submit_only_if(
+            lambda: is_allowed() and (file is None or file.look() == file.content)
+        )
 
     def emit(self, envelope: Envelope) -> None:
         """Send a message that only informs, for example that the site has joined a run."""
+        self._refresh()
         try:
             known = isinstance(envelope.message(), Event) and not self._shut()
         except DecodeError:
@@ -257,29 +307,29 @@ class Gate:
         """Whether the policy's hours and bytes allow sending a letter now."""
         return not (self._shut() or self._no_bytes_left())
 
-    def send_letter(self, letter: Letter) -> bool:
+    def send_letter(self, letter: Letter, is_allowed: Callable[[], bool] = lambda: True) -> bool:
         """Send a letter if the policy's hours and budgets allow it; returns whether it was sent.
         The audit log gets its whole content. Raises: UserError if the letter is too large.
+
+        is_allowed: asked, in any thread, before each attempt. The policy must be the same as when
+        the caller read it, too.
         """
         assert self._letterbox is not None, "letters answer letters"
         envelope = Envelope.of_letter(letter)
         about = _about_letter(envelope)
-        if why := self._shut() or self._too_large(envelope):
+        changes = self.policy_changes
+        self._refresh()
+        outdated = "" if changes == self.policy_changes else "the policy has changed meanwhile"
+        if why := outdated or self._shut() or self._too_large(envelope):
             self.record("withheld", why=why, **about)
             _log.warning(f"not sent: {why}")
             return False
         self.record("sending", **about, content=letter.model_dump(mode="json"))
         self._count(_Sent(self._clock(), envelope.size, envelope.type), None)
-        self._letterbox.send(envelope)
+        file = self._file
+        content = file and file.content
+        self._letterbox.send(envelope, lambda: is_allowed() and (file and file.look()) == content)
         return True
-
-    def sent_letters(self, kind: type[L]) -> list[L]:
-        """Returns all letters of this kind that the site has ever sent. Raises: UserError."""
-        return [
-            kind.model_validate(entry["content"], strict=False)
-            for entry in self.recorded("sending")
-            if entry.get("type") == kind.kind
-        ]
 
     @property
     def has_audit_log(self) -> bool:
@@ -301,6 +351,32 @@ class Gate:
             self._audit.add(what, **more, **_about(envelope))
 
     # ---- the policy
+
+    @property
+    def _masker(self) -> Masker:
+        return Masker(self._policy.helper.key if self._policy.helper else "", self._signing_key)
+
+    def _refresh(self) -> None:
+        if self._file is None or not self._file.refresh():
+            return
+        self.policy_changes += 1
+        self._policy = self._file.policy
+        if self._file.trouble:
+            self.record("policy", why=self._file.trouble)
+            _log.warning(f"nothing leaves until the policy is repaired: {self._file.trouble}")
+        else:
+            self.record("policy", **self._policy.record())
+            _log.info("the policy has changed, and holds from now on")
+
+    def _bounded(self, metrics: dict[str, float]) -> dict[str, float]:
+        bounded = self._policy.numbers.bounded(metrics)
+        if left_out := [name for name in metrics if name not in bounded]:
+            _log.warning(
+                "these metrics are not sent, because of largest or per_message in the policy's "
+                f"[numbers]: {', '.join(left_out)}",
+                extra={"kind": "bounded", "every_s": HOUR_S},
+            )
+        return bounded
 
     def _judge(self, envelope: Envelope) -> tuple[float | None, Envelope]:
         """Decide whether a message may leave the site. Returns the message's privacy cost and the
@@ -326,23 +402,25 @@ class Gate:
                 "the policy has [privacy], and a report of a failed training could reveal "
                 "something about the data"
             )
+        if self.choice is not None and self.choice.file_sha256:
+            _withhold(self._policy.objection_to_task(self.choice.file_sha256))
+        _withhold(self.used_up(USES[message.type]))
         _withhold(self._shut() or self._too_many() or self._too_large(envelope))
         return rho, envelope
 
     def _judge_update(self, update: ClientUpdate) -> tuple[float, ClientUpdate]:
-        known = self._plans.get((update.run.run_id, update.base_version, update.turn - 1))
-        if known is None:
+        plan = self._plans.get((update.run.run_id, update.base_version, update.turn - 1))
+        if plan is None:
             raise _Withheld("the update is based on a model that this site did not receive")
-        plan, objection = known
         rho = self._policy.cost_of(plan)
         _withhold(
-            objection
-            or self._policy.objection_to_tensors(update.tensors)
+            self._policy.objection_to_tensors(update.tensors)
+            or self._objection(plan)
             or self._too_long(update, plan)
-            or self._too_dear(rho)
         )
         metrics = {k: v for k, v in update.metrics.items() if self._policy.metric_leaves(k)}
-        if len(metrics) < len(update.metrics):
+        metrics = self._bounded(metrics)
+        if metrics != update.metrics:
             update = update.model_copy(update={"metrics": metrics})
         # Optional facts could describe the data, so the policy treats them as metrics.
         if hidden := [n for n in update.optional_facts() if not self._policy.metric_leaves(n)]:
@@ -361,6 +439,8 @@ class Gate:
         if not metrics:
             names = ", ".join(evaluation.metrics)
             raise _Withheld(f"may_leave of [evaluation] names none of the task's metrics: {names}")
+        if not (metrics := self._bounded(metrics)):
+            raise _Withheld("[numbers] lets none of the task's metrics leave")
         return evaluation.model_copy(update={"metrics": metrics})
 
     def _too_long(self, update: ClientUpdate, plan: Plan) -> str:
@@ -411,9 +491,9 @@ class Gate:
         )
 
     def _shut(self) -> str:
-        """Returns a text with the hours in which the policy allows sending, or "" if it allows
-        sending now.
-        """
+        """Returns the reason why nothing at all may be sent now, or ""."""
+        if self._file is not None and self._file.trouble:
+            return "the policy cannot be read"
         hours = self._policy.hours
         if hours is not None and not hours.holds(datetime.fromtimestamp(self._clock())):
             return f"the policy allows sending only during these hours: {hours.open}"
@@ -443,7 +523,7 @@ class Gate:
             self._log_model(envelope, objection)
             while len(self._plans) >= _MODELS:
                 del self._plans[next(iter(self._plans))]
-            self._plans[model.run.run_id, model.version, model.attempt] = model.plan, objection
+            self._plans[model.run.run_id, model.version, model.attempt] = model.plan
         return envelope
 
     def _log_model(self, envelope: Envelope, objection: str) -> None:
@@ -508,6 +588,6 @@ def _about(envelope: Envelope) -> dict[str, object]:
     headers = message.headers()
     names = ("run_id", "version", "base_version", HEADER)
     shown: dict[str, object] = {name: headers[name] for name in names if name in headers}
-    if isinstance(message, Evaluation):
+    if isinstance(message, Evaluation | ClientUpdate):
         shown["content"] = {"metrics": message.metrics, "examples": message.examples}
     return {"type": message.type, "message_id": message.message_id, **about, **shown}

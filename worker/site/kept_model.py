@@ -78,6 +78,7 @@ class KeptModel:
             lines = _lines(facts, measured.metrics)
             if contribution is not None:
                 lines += ["", f"Since it was started, this site {contribution.summary()}."]
+                facts["updates"] = contribution.facts()
             replace_file(self.folder / "report.txt", "\n".join(lines) + "\n")
             replace_file(self.folder / _REPORT, json.dumps(facts, indent=1) + "\n")
         return file

@@ -28,6 +28,15 @@ file.
     [statistics]              # answer fluffle statistics
     may_leave = ["*"]         # names of columns, and "classes"
     min_count = 10
+    noise = 2.0
+
+    [numbers]                 # what the metrics of [metrics] and [evaluation] can carry
+    digits = 3
+    largest = 1e9
+    per_message = 16
+
+    [data]
+    seed = 42                 # the task's self.seed
 
     [helper]
     key = "…"                 # secure aggregation: take part only in runs with this helper
@@ -57,10 +66,12 @@ and neither is what [evaluation] and [statistics] share.
 from __future__ import annotations
 
 import fnmatch
+import hashlib
+import json
 import math
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, time
 from itertools import takewhile
 from pathlib import Path
@@ -77,10 +88,13 @@ from pydantic import (
 
 from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.table import Positive, Table
+from fluffle.schemas.fields import MAX_METRIC, MAX_METRICS
+from fluffle.schemas.table import NonNegative, Positive, Table
 from fluffle.schemas.tables.secure import PublicKey
 from fluffle.schemas.tables.steps import Clip, Custom, Noise, Sparsify, UpdateStep
 
+#: A smaller metric is sent as 0, so that its exponent cannot carry further digits.
+_SMALLEST = 1e-9
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-([01]\d|2[0-3]):([0-5]\d)")
 
 
@@ -141,6 +155,34 @@ class SharedStatistics(Leaving):
 
     #: Numbers that would tell of fewer examples are withheld.
     min_count: PositiveInt = 10
+    #: The noise of each number is as large as the effect of this many examples.
+    noise: Annotated[NonNegative, Field(le=1000)] = 2.0
+
+
+class Numbers(Table):
+    """Limits for the metrics of trainings and of held-out examples."""
+
+    #: Significant digits.
+    digits: Annotated[int, Field(ge=1, le=17)] = 3
+    #: A metric beyond this value is left out.
+    largest: Annotated[Positive, Field(ge=1)] = 1e9
+    #: Further metrics of a message are left out.
+    per_message: NonNegativeInt = 16
+
+    def bounded(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Returns the metrics that may be sent, as they are sent."""
+        first = list(metrics.items())[: self.per_message]
+        return {name: self._rounded(value) for name, value in first if abs(value) <= self.largest}
+
+    def _rounded(self, value: float) -> float:
+        return 0.0 if abs(value) < _SMALLEST else float(f"{value:.{self.digits}g}")
+
+
+class Data(Table):
+    """How the task chooses among the site's rows."""
+
+    #: The task's ``self.seed``, whatever seed a run has.
+    seed: int = Field(42, ge=0, lt=2**32)
 
 
 class Helper(Table):
@@ -198,6 +240,8 @@ class SitePolicy(Table):
     metrics: Leaving | None = None
     evaluation: SharedEvaluation | None = None
     statistics: SharedStatistics | None = None
+    numbers: Numbers = Numbers()
+    data: Data = Data()
     helper: Helper | None = None
     hours: Hours | None = None
     traffic: TrafficLimits = TrafficLimits()
@@ -217,6 +261,12 @@ class SitePolicy(Table):
             first = error.errors()[0]
             where = ".".join(map(str, first["loc"])) or "the policy"
             raise UserError(f"{path}: {where}: {first['msg']}") from None
+
+    def record(self) -> dict[str, object]:
+        """Returns the fields by which the audit log describes this policy."""
+        rules = self.model_dump(mode="json", exclude_defaults=True)
+        sha256 = hashlib.sha256(json.dumps(rules, sort_keys=True).encode()).hexdigest()
+        return {"policy": rules, "policy_sha256": sha256}
 
     def objection_to_task(self, sha256: str) -> str:
         """Returns the reason why a task file with this hash may not train at this site, or "" if
@@ -308,6 +358,8 @@ class OpenPolicy(SitePolicy):
     """The policy of a site without a policy file. This policy allows every run, but it may require
     a certain helper.
     """
+
+    numbers: Numbers = Numbers(digits=17, largest=MAX_METRIC, per_message=MAX_METRICS)
 
     def objection_to(self, plan: Plan) -> str:
         """Returns "", because this policy allows every plan."""

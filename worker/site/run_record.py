@@ -32,18 +32,17 @@ MAX_READ_BYTES = 1024 * MIB
 def run_record(plan: Plan, choice: Choice, task: Task, policy: SitePolicy) -> dict[str, object]:
     """Returns the fields of the log's line ``run``. It has no examples. Raises: UserError."""
     file = file_of(type(task))
-    files = task_files(plan.task.name if choice.run.sha256 else f"{file.name}:Task", file)
-    rules = policy.model_dump(mode="json", exclude_defaults=True)
+    name = plan.task.name if choice.run.sha256 else f"{file.name}:Task"
+    files = task_files(name, file, own_first=choice.approval is not None)
     parts = trying(task, lambda: describe(task, DataDescription())).parts
     return {
         "run_id": choice.run.run_id,
-        **({"study": choice.study} if choice.study else {}),
+        **({"study": choice.approval.study} if choice.approval else {}),
         "task": f"{file.name}:{type(task).__name__}",
         "task_sha256": code_sha256(files),
         "code": hashes_of(files),
         "settings": site_settings(plan),
-        "policy": rules,
-        "policy_sha256": hashlib.sha256(json.dumps(rules, sort_keys=True).encode()).hexdigest(),
+        **policy.record(),
         "data": str(task.data_dir),
         "data_sha256": fingerprint(task.data_dir),
         "examples": {

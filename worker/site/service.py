@@ -22,9 +22,12 @@ keeps (personal layers, the optimizer's state) never leaves the site, and surviv
 
 from __future__ import annotations
 
+import hmac
 import logging
+import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -45,11 +48,14 @@ from fluffle.schemas import (
     RunStamp,
     Tensors,
     UserError,
+    tensors_sha256,
 )
 from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
+from fluffle.schemas.reasons import REASONS
 from fluffle.schemas.run_task import CHECKS_TASK
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
+from fluffle.schemas.verdicts import COUNTED, verdicts_in
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.answers import failed_update, make_update
@@ -68,7 +74,7 @@ from fluffle.worker.site.states import SiteStates
 from fluffle.worker.site.statistics_answer import answer_request
 from fluffle.worker.site.studies import Studies
 from fluffle.worker.site.study_desk import StudyDesk
-from fluffle.worker.site.task_choice import Choice, TaskChoice
+from fluffle.worker.site.task_choice import TaskChoice
 from fluffle.worker.tasks.registry import open_data
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.tasks.task import Task
@@ -79,9 +85,10 @@ _log = logging.getLogger(__name__)
 #: The time in seconds for which a site waits if it is not in the run's list of sites. Within this
 #: time, a restarted aggregator publishes its new list.
 _LIST_COMES_S = 30.0
-#: The length of a period in seconds. If many updates are too old to count, the log shows only the
-#: first such update in each period.
-_STALE_EVERY_S = 600.0
+#: In this number of seconds, the log shows only the first rejections for each reason.
+_REJECTED_EVERY_S = 600.0
+#: The secret of sites that have no file for it.
+_SECRET = os.urandom(32)
 _CANNOT_LOAD = "the site cannot read its data or its task; the site's log has the details"
 
 
@@ -99,6 +106,7 @@ class ResidentService(Service):
         states: ClientStates | None = None,
         models_folder: Path | None = None,
         studies: Studies | None = None,
+        secret: bytes = _SECRET,
         on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
         on_turn: Callable[[Message | None], None] = lambda answer: None,
         open_task: Callable[[Plan], Task] = open_data,
@@ -110,6 +118,7 @@ class ResidentService(Service):
         when the process ends.
         models_folder: where the site stores the last version of each run. Default: nowhere.
         studies: the site's studies. Without them, the site trains only this process's task.
+        secret: fixes the random numbers of trainings, and the noise of statistics.
         on_model: called for every model that arrives, with the model and its size in bytes.
         on_turn: called with every answer that was sent.
         open_task: a function that reads the site's data, and returns the plan's task.
@@ -117,6 +126,7 @@ class ResidentService(Service):
         self._port = gate
         self._client = client
         self._stay = stay
+        self._secret = secret
         self._states = states or ClientStates()
         self._models_folder = models_folder
         #: The run and the number of the last final version that has arrived.
@@ -125,11 +135,9 @@ class ResidentService(Service):
         self._on_turn = on_turn
         self._shutdown = Shutdown(gate)
         self._desk = StudyDesk(gate, studies, client) if studies else None
-        self._task_choice = TaskChoice(gate.policy, studies, stay)
+        self._task_choice = TaskChoice(lambda: gate.policy, studies, stay)
         if studies:
             gate.submit_only_if(self._task_choice.is_still_allowed)
-        #: What ``_tasks`` and ``_trainers`` are made of.
-        self._choice: Choice | None = None
         self._open_task = open_task
         self._tasks = PerPlan(self._open_and_record)
         self._trainers = PerPlan(make_trainer)
@@ -143,7 +151,7 @@ class ResidentService(Service):
         self._refused = ""
         #: The last refusal of a task that was told, with the leader who was told and its phase.
         self._declined: tuple[RunStamp, bool, str] | None = None
-        #: The newest model if its task was refused. A decision may change that.
+        #: The newest model if it got no update. A decision or another policy may change that.
         self._unanswered: GlobalModel | None = None
         #: The reason why the run does not admit this site yet, and the time when the site stops
         #: waiting.
@@ -152,11 +160,14 @@ class ResidentService(Service):
     def _watch_models(self) -> None:
         _log.info(f"{self._client} waits for a model")
         has_news = False
+        policy_changes = 0
         try:
             for arrived in models(self._port, self._client, self._shutdown.told):
                 if self._outside is not None and time.monotonic() > self._outside[1]:
                     raise UserError(self._outside[0])
                 has_news |= self._desk is not None and self._desk.catch_up()
+                has_news |= policy_changes != self._port.policy_changes
+                policy_changes = self._port.policy_changes
                 if has_news and self._port.is_open:
                     has_news = False
                     if arrived is None and self._unanswered is not None:
@@ -171,7 +182,7 @@ class ResidentService(Service):
     def _on_letter(self, envelope: Envelope) -> None:
         """Handle a letter of the organiser. The audit log already has it."""
         if request := StatisticsRequest.of(envelope):
-            answer_request(request, self._client, self._port, self._task_choice)
+            answer_request(request, self._client, self._port, self._task_choice, self._secret)
         elif self._desk is not None and (proposal := Proposal.of(envelope)):
             self._desk.receive(proposal)
         else:
@@ -182,6 +193,7 @@ class ResidentService(Service):
         self._on_model(model, size)
         self._received += size
         self._unanswered = None
+        self._hear_verdicts()
         run_id = model.run.run_id
         if model.final:
             took_part = self._contribution.run_id == run_id
@@ -201,15 +213,22 @@ class ResidentService(Service):
             )
             return False
         self._outside = None
-        if refusal := self._refusal(model):
-            self._refuse(refusal)
-        else:
-            self._take_part(model, size)
+        self._take_part(model, size)
         return False
 
     def _take_part(self, model: GlobalModel, size: int) -> None:
+        if refusal := self._refusal(model):
+            self._unanswered = model
+            self._refuse(refusal)
+            return
         if not self._accepts_task(model):
             return
+        if used_up := self._port.used_up("trainings"):
+            self._unanswered = model
+            self._decline(model, used_up)
+            self._refuse(f"run {model.run.run_id}: {used_up}", waits=True)
+            return
+        self._declined = None
         if self._contribution.run_id != model.run.run_id:
             self._begin(model)
         self._contribution.bytes_down += size
@@ -260,30 +279,30 @@ class ResidentService(Service):
             waits = isinstance(error, OtherTask) and self._task_choice.has_only_studies
             self._refuse(f"run {model.run.run_id}: {describe(error)}", waits)
             return False
-        self._declined = None
         self._unanswered = None
         return True
 
     def _choose_task(self, plan: Plan) -> None:
         """Raises: OtherTask if the site must not train this task; UserError."""
         choice = self._task_choice.choose(plan)
-        if choice != self._choice:
-            self._choice = choice
+        if choice != self._port.choice:
+            self._port.choice = choice
             self._tasks.clear()
             self._trainers.clear()
 
     def _drop_task(self) -> None:
         """Keep no code and no data in memory. A run that continues reads them again."""
-        if self._choice is not None:
-            self._choice = None
+        if self._port.choice is not None:
+            self._port.choice = None
             self._tasks.clear()
             self._trainers.clear()
             self._task_choice.forget()
 
     def _open_and_record(self, plan: Plan) -> Task:
         task = self._open_task(plan)
-        if self._choice is not None and self._port.has_audit_log:
-            self._port.record("run", **run_record(plan, self._choice, task, self._port.policy))
+        choice = self._port.choice
+        if choice is not None and self._port.has_audit_log:
+            self._port.record("run", **run_record(plan, choice, task, self._port.policy))
         return task
 
     def _decline(self, model: GlobalModel, why: str) -> None:
@@ -295,7 +314,13 @@ class ResidentService(Service):
         tell_unable(self._port, model.run, self._client, why)
         if not model.asks_for_weights:
             failed = failed_update(self._turn(model), self._client, model.version, UserError(why))
-            self._shutdown.submit(Envelope.of(failed))
+            # A refusal is no result of the study, so it needs no approval and uses none up.
+            choice, self._port.choice = self._port.choice, None
+            try:
+                with suppress(Recalled):
+                    self._shutdown.submit(Envelope.of(failed))
+            finally:
+                self._port.choice = choice
 
     def _wait_for_list(self, why: str) -> None:
         """Wait for a while, because the aggregator may be restarting in order to add this site."""
@@ -357,6 +382,7 @@ class ResidentService(Service):
             return
         try:
             self._choose_task(plan)
+            plan = self._task_choice.own_plan(plan)
             task = self._tasks.of(plan)
             states = SiteStates(self._states, model.run.run_id, self._client)
             state = states.load((model.version, model.attempt)) if plan.keeps_state else None
@@ -394,10 +420,10 @@ class ResidentService(Service):
         )
 
     def _contribute(self, model: GlobalModel) -> None:
-        run = model.run
         turn = self._turn(model)
+        own = model.model_copy(update={"plan": self._task_choice.own_plan(model.plan)})
         try:
-            task = self._tasks.of(model.plan)
+            task = self._tasks.of(own.plan)
         except UserError as error:
             self._report_failure(turn, "the site cannot read its data or its task")
             self._refuse(describe(error))
@@ -410,7 +436,7 @@ class ResidentService(Service):
             nonlocal line, measured
             match step:
                 case Fetch():
-                    return model
+                    return own
                 case Train():
                     result, measured, line = self._train(step)
                     return result
@@ -418,12 +444,15 @@ class ResidentService(Service):
                     pass  # the approval was withdrawn during the training
                 case Submit(update):
                     self._share(model, measured)
-                    before = self._newest(run)
-                    size = self._submit(turn, update)
-                    self._contribution.add(update, size)
-                    passed = time.perf_counter() - started
-                    _log.info(f"{line}; {human_bytes(size)} sent, {passed:.1f} s in total")
-                    self._tell_if_stale(turn, before)
+                    before = self._newest(model.run)
+                    if size := self._submit(turn, update):
+                        self._contribution.add(update, size)
+                        passed = time.perf_counter() - started
+                        _log.info(f"{line}; {human_bytes(size)} sent, {passed:.1f} s in total")
+                        self._tell_if_stale(turn, before)
+                    else:
+                        self._contribution.withheld += 1
+                        self._unanswered = model
                 case Report(error):
                     self._failed(turn, error, task)
 
@@ -457,7 +486,8 @@ class ResidentService(Service):
             state = self._load(states, turn) if model.plan.keeps_state else None
             scope = Scope(model.version, at_site=True, state=state)
             of_global, held_out = trainer.evaluate(model.tensors, scope)
-            trained = trainer.train(step.base, step.job(state))
+            seed = self._seed_for(model)
+            trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
             kept = trained.state
             of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=kept))
             received = self._received
@@ -467,6 +497,8 @@ class ResidentService(Service):
                 "slot_s": time.perf_counter() - started,
                 "received_bytes": received,
             }
+            plan = model.plan.model_copy(update={"seed": seed})  # for steps such as random_k
+            step = replace(step, model=model.model_copy(update={"plan": plan}))
             # Pass None as the state, so that the steps use no error feedback: a site does not know
             # which of its updates was counted last.
             update, _ = make_update(step, trained, None, facts, np.random.default_rng, masked_later)
@@ -486,6 +518,13 @@ class ResidentService(Service):
                 f"{shown(metric, after)}"
             )
         return update, HeldOut(of_global, held_out), line
+
+    def _seed_for(self, model: GlobalModel) -> int:
+        """Returns the secret seed of a training. It is the same after a restart. Other weights get
+        another seed, so the organiser cannot make a task repeat its noise and subtract it.
+        """
+        about = f"training {model.run.run_id} {tensors_sha256(model.tensors)}"
+        return int.from_bytes(hmac.digest(self._secret, about.encode(), "sha256"))
 
     def _share(self, model: GlobalModel, measured: HeldOut) -> None:
         newest = self._newest(model.run)
@@ -509,11 +548,13 @@ class ResidentService(Service):
 
     def _submit(self, turn: Assignment, answer: Message) -> int:
         """Send an answer, and wait until the broker has confirmed it. Returns the number of bytes
-        that were sent.
+        that were sent; 0 if the gate has withheld it.
         """
         before = self._port.bytes_up
         self._shutdown.submit(Envelope.of(answer))
         self._on_turn(answer)
+        if self._port.bytes_up == before:
+            return 0
         self._behind = turn.version, turn.turn - 1
         newest = self._newest(turn.run)
         if newest is not None and order(newest.headers)[2] == turn.version:
@@ -528,18 +569,34 @@ class ResidentService(Service):
         return newest if is_known else None
 
     def _tell_if_stale(self, turn: Assignment, before: Envelope | None) -> None:
-        """Log if the last update is too old to count. before: the newest model before it left."""
+        """Log if the last update is too old to count, unless the aggregator sends verdicts, as
+        those after 0.3.0 do. before: the newest model before the update left.
+        """
         if before is None or (after := self._newest(turn.run)) is None:
             return
         # A version that has arrived since then may contain this very update.
-        newest = max(order(before.headers)[2], order(after.headers)[2] - 1)
+        newer = max(order(before.headers)[2], order(after.headers)[2] - 1) - turn.version
         limit = after.headers.get(MAX_STALENESS)
-        newer = newest - turn.version
-        if isinstance(limit, int) and newer > limit:
-            self._contribution.too_stale += 1
+        has_verdicts = verdicts_in(turn.run.run_id, after.headers)
+        if isinstance(limit, int) and newer > limit and not has_verdicts:
             _log.warning(
-                f"the update for version {turn.version} is too old to count. During the "
-                f"training, the run made {newer} newer versions, but aggregation.max_staleness "
-                f"allows only {limit}. Ask the organiser to increase this key.",
-                extra={"kind": "too stale", "every_s": _STALE_EVERY_S},
+                f"the update {turn.assignment_id} was not counted (too_stale: "
+                f"{REASONS['too_stale']})",
+                extra={"kind": "too_stale", "every_s": _REJECTED_EVERY_S},
             )
+
+    def _hear_verdicts(self) -> None:
+        """Log what the newest model says about this site's updates."""
+        newest = self._port.last_model
+        run_id = self._contribution.run_id
+        if newest is None or newest.headers.get("run_id") != run_id:
+            return
+        told = verdicts_in(run_id, newest.headers)
+        for update_id, verdict in self._contribution.hear(told).items():
+            self._port.record("verdict", message_id=update_id, state=verdict)
+            if verdict != COUNTED:
+                _log.warning(
+                    f"the update {update_id} was not counted ({verdict}: "
+                    f"{REASONS.get(verdict, 'a reason of a newer release')})",
+                    extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
+                )

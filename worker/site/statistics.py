@@ -1,24 +1,19 @@
-"""Describes a site's training examples, and withholds what would tell of fewer than k examples.
+"""Describes a site's training examples, with noise that hides each single example.
 
-k is ``min_count`` of the policy. A small count is also withheld if it follows from a subtraction:
+There is one rule: every count and every sum gets noise as large as the effect of a few examples
+(``noise`` of the policy). The noise depends on the site's secret and on all examples. So asking
+again gives the same answer, and after any change of the data every number has new noise. Counts
+below ``min_count`` are withheld.
 
-- a class: from the total and the other classes. So at least two classes are withheld, which
-  together have k examples or more.
-- missing values: from the total and the number of values. So both are withheld.
-- a rare value, such as the ones in a column of zeros: from the mean and the deviation.
-- a rare category of a one-hot encoding: from the means of its siblings (``one_hot``).
-- a few new, removed or changed examples: from an earlier answer. So the site tells a count only if
-  it is the same as in each earlier answer, or differs by k or more.
-
-These rules are not differential privacy. docs/site-results.md lists what they do not protect.
+This is not differential privacy, because the size of the noise follows the spread of a column.
 """
 
 from __future__ import annotations
 
+import hmac
 import math
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,7 +33,6 @@ from fluffle.worker.data.structure import (
     leaves,
     named_leaves,
 )
-from fluffle.worker.site.one_hot import Category, revealing
 from fluffle.worker.site.policy import SharedStatistics
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask, part_read
@@ -65,110 +59,88 @@ class _Values:
     array: NDArray[np.generic]
 
 
-@dataclass
-class _Told:
-    """The counts of one column that earlier answers have told. Zero is always known, so that a
-    small count is withheld like a small change.
-    """
+class _Noise:
+    """Adds the noise of one answer."""
 
-    count: set[int] = field(default_factory=lambda: {0})
-    #: Examples without a value, rows of the file that were left out, and both together.
-    lacking: set[int] = field(default_factory=lambda: {0})
-    left_out: set[int] = field(default_factory=lambda: {0})
-    missing: set[int] = field(default_factory=lambda: {0})
+    def __init__(self, allowed: SharedStatistics, key: bytes) -> None:
+        self._size = allowed.noise
+        self._least = allowed.min_count
+        self._key = key
+
+    def count(self, count: int, label: str) -> int | None:
+        """Returns a count with noise; None if it is withheld."""
+        told = round(count + self._draw(label))
+        return told if min(count, told) >= self._least else None
+
+    def mean(self, values: NDArray[np.float64], label: str) -> tuple[float, float]:
+        """Returns the mean with noise, and the standard deviation of this noise.
+
+        The few most extreme values count like the next ones, so no outlier shows in either number.
+        """
+        ordered = np.sort(values)
+        few = min(math.ceil(self._size), (len(ordered) - 1) // 2)
+        low, high = ordered[few], ordered[-1 - few]
+        if low == high:  # a rare 1 among zeros needs noise, too
+            low, high = low - 1, high + 1
+        effect = float(high - low) / len(ordered)
+        mean = float(np.clip(ordered, low, high).mean())
+        return mean + effect * self._draw(label), effect * self._size
+
+    def _draw(self, label: str) -> float:
+        seed = int.from_bytes(hmac.digest(self._key, label.encode(), "sha256"))
+        return float(np.random.default_rng(seed).normal(0, self._size))
 
 
 def statistics_of(
-    task: Task, request_id: str, allowed: SharedStatistics, earlier: Sequence[Statistics]
+    task: Task, request_id: str, allowed: SharedStatistics, secret: bytes
 ) -> Statistics:
     """Returns what the site may tell about ``task.dataset()``.
 
-    earlier: the site's earlier answers. Raises: Withheld; the errors of the task.
+    secret: fixes the noise. Raises: Withheld; the errors of the task.
     """
     has_items = isinstance(task, TorchTask) and part_read(task, "dataset").items is not None
     if has_items or isinstance(task, StreamedTask):
         raise Withheld("statistics need arrays from dataset(), not a stream or a Dataset")
     x, y = examples_of(task, "dataset")
-    examples = count_of(y)
-    least = allowed.min_count
-    if examples < least:
-        raise Withheld(f"the site has fewer than {least} examples")
     labels = _class_labels(task, y)
     found = [*_columns(x, "x", names_of(task.columns))]
     if labels is None:
         found += _columns(y, "y", None)
     if len(found) > MAX_COLUMNS:
         raise Withheld(f"the data have more than {MAX_COLUMNS:,} columns")
-    # Another task may read the same examples, so every earlier answer counts.
-    if _is_near(examples, (one.examples for one in earlier), least):
-        raise Withheld(
-            f"the number of examples differs by less than {least} from an earlier answer, so a "
-            "new answer would reveal these few examples"
-        )
     left_out = dict(origin_of(next(leaves(y))).missing)
-    told = _told_counts(earlier)
+    noise = _Noise(allowed, _key(secret, allowed, found, labels, left_out))
+    examples = noise.count(count_of(y), "examples")
+    if examples is None:
+        raise Withheld(f"the site has about {allowed.min_count} examples or fewer")
     columns = [
-        _described(values, left_out.get(values.name, 0), least, told[values.name])
+        _described(values, examples, left_out.get(values.name, 0), allowed.min_count, noise)
         if allowed.allows(values.name)
         else Column(name=values.name, is_target=values.is_target)
         for values in found
     ]
-    for place in revealing(_shown_categories(found, columns), least):
-        columns[place] = columns[place].model_copy(update={"mean": None, "deviation": None})
     classes: dict[str, int | None] = {}
     if labels is not None and allowed.allows(CLASSES):
-        classes = _classes(labels, names_of(task.classes), least, earlier)
+        classes = _classes(labels, names_of(task.classes), noise)
     return Statistics(request_id=request_id, examples=examples, classes=classes, columns=columns)
 
 
-def shown_counts(
-    counts: Mapping[str, int], least: int, earlier: Sequence[Mapping[str, int | None]] = ()
-) -> dict[str, int | None]:
-    """Returns the counts of classes, with None for those that are withheld.
-
-    >>> shown_counts({"none": 80, "mild": 17, "severe": 3}, 10)
-    {'none': 80, 'mild': None, 'severe': None}
+def _key(
+    secret: bytes,
+    allowed: SharedStatistics,
+    found: Sequence[_Values],
+    labels: NDArray[np.int64] | None,
+    left_out: dict[str, int],
+) -> bytes:
+    """Returns a key that changes with the data, but not with their order. It also changes with the
+    size of the noise, because the same draw in two sizes could be subtracted.
     """
-
-    def tells_of_few(name: str) -> bool:
-        before = (one.get(name) for one in earlier)
-        return counts[name] < least or _is_near(counts[name], before, least)
-
-    withheld = set(filter(tells_of_few, counts))
-    for name in sorted(counts.keys() - withheld, key=lambda name: (counts[name], name)):
-        is_hidden = len(withheld) > 1 and sum(counts[one] for one in withheld) >= least
-        if not withheld or is_hidden:
-            break
-        withheld.add(name)
-    return {name: None if name in withheld else count for name, count in counts.items()}
-
-
-def _is_near(count: int, known: Iterable[int | None], least: int) -> bool:
-    """Returns whether the count differs from a known one, but by less than ``least``."""
-    return any(0 < abs(count - other) < least for other in known if other is not None)
-
-
-def _told_counts(earlier: Sequence[Statistics]) -> defaultdict[str, _Told]:
-    """Returns what these answers have told, by the name of the column."""
-    by_name: defaultdict[str, _Told] = defaultdict(_Told)
-    for answer in earlier:
-        for column in answer.columns:
-            if column.count is None:
-                continue
-            told = by_name[column.name]
-            lacking = answer.examples - column.count
-            told.count.add(column.count)
-            told.lacking.add(lacking)
-            if column.missing is not None:
-                told.missing.add(column.missing)
-                told.left_out.add(column.missing - lacking)
-    return by_name
-
-
-def _shown_categories(found: Sequence[_Values], columns: Sequence[Column]) -> list[Category]:
-    """Returns the columns with two different values whose means are not withheld."""
-    shown = (place for place, column in enumerate(columns) if column.mean is not None)
-    return [category for place in shown if (category := Category.of(place, found[place].array))]
+    key = hmac.new(secret, f"statistics {allowed.noise} {left_out}".encode(), "sha256")
+    for values in found:
+        key.update(np.sort(_moments(values.array)).tobytes())
+    if labels is not None:
+        key.update(np.sort(labels).tobytes())
+    return key.digest()
 
 
 def _class_labels(task: Task, y: Nested) -> NDArray[np.int64] | None:
@@ -185,8 +157,7 @@ def _class_labels(task: Task, y: Nested) -> NDArray[np.int64] | None:
 def _classes(
     labels: NDArray[np.int64],
     declared: Sequence[str] | None,
-    least: int,
-    earlier: Sequence[Statistics],
+    noise: _Noise,
 ) -> dict[str, int | None]:
     numbers, times = np.unique(labels, return_counts=True)
     if max(len(numbers), len(declared or ())) > MAX_CLASSES:
@@ -195,7 +166,7 @@ def _classes(
     if declared is not None:
         names = distinct_names(declared, _label)
         counts = {names[name]: counts.get(str(n), 0) for n, name in enumerate(declared)}
-    shown = shown_counts(counts, least, [one.classes for one in earlier])
+    shown = {name: noise.count(count, f"class {name}") for name, count in counts.items()}
     # A label that the task does not declare would show that some example has it.
     return {name: count for name, count in shown.items() if declared or count is not None}
 
@@ -221,32 +192,30 @@ def _label(name: str) -> str:
     return printable(name, MAX_NAME)
 
 
-def _described(values: _Values, left_out: int, least: int, told: _Told) -> Column:
-    """left_out: how many rows of the file are no examples, because they lack this value."""
+def _described(values: _Values, examples: int, left_out: int, least: int, noise: _Noise) -> Column:
+    """examples: their number, with noise. left_out: how many rows of the file are no examples,
+    because they lack this value.
+    """
     counts, means, squares = _moments(values.array)
     has_value = counts > 0
-    count = int(has_value.sum())
-    lacking = len(counts) - count
-    missing = lacking + left_out
-    hides_count = _is_near(count, told.count, least) or _is_near(lacking, told.lacking, least)
-    # A mean without its count is pooled as if all examples had a value.
-    if count < least or (hides_count and lacking >= least):
+    lacking = int((~has_value).sum())
+    # Equal counts get the same noise. Otherwise the mean over many columns would have none.
+    count = examples - (noise.count(lacking, f"missing {lacking}") or 0)
+    missing = noise.count(lacking + left_out, f"missing {lacking + left_out}")
+    if min(count, has_value.sum()) < least:
         return Column(name=values.name, is_target=values.is_target)
-    hides_missing = (
-        hides_count
-        or _is_near(left_out, told.left_out, least)
-        or _is_near(missing, told.missing, least)
-    )
-    mean = deviation = None
-    if not _has_rare_values(means[has_value], least):
-        mean, deviation = _rounded(counts[has_value], means[has_value], squares[has_value])
+    mean, _ = noise.mean(means[has_value], f"mean {values.name}")
+    distances = np.square(means[has_value] - mean) + squares[has_value] / counts[has_value]
+    # A variance below its noise says nothing, and must not be used to scale inputs.
+    deviation = min(math.sqrt(max(noise.mean(distances, f"variance {values.name}"))), MAX_METRIC)
+    places = _DIGITS - 1 - math.floor(math.log10(deviation)) if deviation else _DIGITS
     return Column(
         name=values.name,
         is_target=values.is_target,
-        count=None if hides_count else count,
-        missing=None if hides_missing else missing,
-        mean=mean,
-        deviation=deviation,
+        count=count,
+        missing=missing,
+        mean=round(mean, places),
+        deviation=round(deviation, places),
     )
 
 
@@ -265,22 +234,3 @@ def _moments(array: NDArray[np.generic]) -> NDArray[np.float64]:
         squares = np.square(np.where(finite, values - means[:, None], 0)).sum(axis=1)
         parts.append(np.stack([counts, means, squares]))
     return np.concatenate(parts, axis=1)
-
-
-def _has_rare_values(values: NDArray[np.float64], least: int) -> bool:
-    """Returns whether the mean and the deviation would tell of a few examples."""
-    _, times = np.unique(values, return_counts=True)
-    # The count, the mean and the deviation together give the counts of up to three values.
-    can_be_solved = len(times) <= 3 and times.min() < least
-    return bool(can_be_solved or len(values) - times.max() < least)
-
-
-def _rounded(
-    counts: NDArray[np.float64], means: NDArray[np.float64], squares: NDArray[np.float64]
-) -> tuple[float, float]:
-    """Returns the mean and the deviation of all examples together."""
-    mean = float(np.average(means, weights=counts))
-    between = np.sum(counts * np.square(means - mean))
-    deviation = math.sqrt((squares.sum() + between) / counts.sum())
-    places = _DIGITS - 1 - math.floor(math.log10(deviation)) if deviation else _DIGITS
-    return round(mean, places), round(deviation, places)

@@ -21,15 +21,18 @@ _log = logging.getLogger(__name__)
 _CLOCKS_DIFFER_S = 900.0
 
 
-def answer_request(request: StatisticsRequest, site: str, gate: Gate, tasks: TaskChoice) -> None:
+def answer_request(
+    request: StatisticsRequest, site: str, gate: Gate, tasks: TaskChoice, secret: bytes
+) -> None:
     """Send statistics or a refusal, if the request is for this site and somebody still waits."""
     if not request.plan.admits(site):
         return
     if time.time() > request.waits_until + _CLOCKS_DIFFER_S:
         _log.info("ignored a request for statistics, because the organiser no longer waits")
         return
+    decisions = tasks.decisions_stamp()
     try:
-        answer = _statistics(request, gate, tasks)
+        answer = _statistics(request, gate, tasks, secret)
     except (Withheld, OtherTask) as why:
         _log.warning(f"the organiser asked for statistics, and gets none: {why}")
         answer = Statistics(request_id=request.request_id, refusal=str(why))
@@ -37,20 +40,25 @@ def answer_request(request: StatisticsRequest, site: str, gate: Gate, tasks: Tas
         _log.warning(f"statistics cannot be computed: {describe(contained(error))}")
         refusal = "the site cannot read its data or its task; the site's log has the details"
         answer = Statistics(request_id=request.request_id, refusal=refusal)
-    if gate.send_letter(answer) and not answer.refusal:
+    if (
+        gate.send_letter(answer, lambda: tasks.decisions_stamp() == decisions)
+        and not answer.refusal
+    ):
         _log.info(f"sent statistics of {answer.examples:,} examples; the audit log has them")
 
 
-def _statistics(request: StatisticsRequest, gate: Gate, tasks: TaskChoice) -> Statistics:
+def _statistics(
+    request: StatisticsRequest, gate: Gate, tasks: TaskChoice, secret: bytes
+) -> Statistics:
     allowed = gate.policy.statistics
     if allowed is None:
         raise Withheld("the site's policy has no [statistics]")
     plan = request.plan_with_task()
     try:
         tasks.choose(plan)
-        task = open_data(plan)
+        task = open_data(tasks.own_plan(plan))
         with among_sites():
             trying(task, lambda: examples_of(task, "dataset"))
-        return statistics_of(task, request.request_id, allowed, gate.sent_letters(Statistics))
+        return statistics_of(task, request.request_id, allowed, secret)
     finally:
         tasks.forget()

@@ -1,6 +1,7 @@
 """The studies in a site's folder, and what the site's people have decided about them.
 
     studies/HASH/study.json   a proposed study, as data
+    studies/HASH/asked        for how many trainings its first proposal has asked
     studies/HASH/code/        its files; written only for an approved study, before it runs
     studies/decisions.json    all decisions, the oldest first
 
@@ -34,6 +35,7 @@ _log = logging.getLogger(__name__)
 
 STUDIES = "studies"
 _STUDY = "study.json"
+_ASKED = "asked"
 #: The states from which a decision can lead to each state.
 _MAY_FOLLOW: dict[State, tuple[State, ...]] = {
     "approved": ("waiting", "approved", "rejected", "withdrawn"),
@@ -51,6 +53,9 @@ class Decision(Standing):
     by: str
     #: For an approval: the file or folder that the study's task reads.
     data: str = ""
+    #: For an approval: how many results may leave. None: any number, as in approvals of 0.3.0.
+    trainings: int | None = None
+    evaluations: int | None = None
 
 
 _DECISIONS = TypeAdapter(list[Decision])
@@ -64,6 +69,8 @@ class KeptStudy:
     study: Study
     received_at: float
     decision: Decision | None
+    #: For how many trainings the organiser has asked; None if the proposal does not say it.
+    asked: int | None = None
 
     @property
     def state(self) -> State:
@@ -77,17 +84,24 @@ class KeptStudy:
 class Studies:
     """Reads and writes the studies of one site. All methods raise UserError."""
 
-    def __init__(self, site_folder: Path) -> None:
+    def __init__(self, site_folder: Path, records: Path | None = None) -> None:
+        """records: the folder of a further federation, if the studies are of that one."""
         self.site_folder = site_folder
-        self._folder = site_folder.absolute() / STUDIES
+        self.records = records or site_folder
+        self._folder = self.records.absolute() / STUDIES
         self._decisions = self._folder / "decisions.json"
 
-    def keep(self, study: Study) -> None:
-        """Store a proposed study. An earlier decision about the same study stays valid."""
+    def keep(self, study: Study, asked: int | None = None) -> None:
+        """Store a proposed study. An earlier decision about the same study stays valid.
+
+        asked: a number of trainings. Only the first counts, because a person may have read it.
+        """
         folder = self._folder / study.sha256
         with trying_to(f"write {folder}"):
             make_folders(folder)
-            replace_file(folder / _STUDY, study.model_dump_json(indent=1))
+            if asked is not None and not (folder / _ASKED).exists():
+                replace_file(folder / _ASKED, f"{asked}\n")
+            replace_file(folder / _STUDY, study.model_dump_json(indent=1, exclude_defaults=True))
 
     def all(self) -> list[KeptStudy]:
         """Returns all studies. The study that was last proposed or decided comes last."""
@@ -96,20 +110,10 @@ class Studies:
         for file in self._folder.glob(f"*/{_STUDY}"):
             sha256 = file.parent.name
             if study := _read(file, sha256):
-                kept.append(KeptStudy(sha256, study, file.stat().st_mtime, decisions.get(sha256)))
+                received_at = file.stat().st_mtime
+                asked = _asked(file.with_name(_ASKED))
+                kept.append(KeptStudy(sha256, study, received_at, decisions.get(sha256), asked))
         return sorted(kept, key=_last_change)
-
-    def find(self, digits: str) -> KeptStudy:
-        """Returns the study whose hash begins with these digits."""
-        found = [kept for kept in self.all() if kept.sha256.startswith(digits)]
-        if len(found) > 1 and len(digits) >= SHORT:
-            raise UserError(f"Several studies have a hash that begins with {digits}. Give it all.")
-        if not found or len(digits) < SHORT:
-            raise UserError(
-                f"{printable(digits, 64)} is not the hash of a study at this site. Give at least "
-                f"{SHORT} digits, as fluffle site studies {self.site_folder} shows them."
-            )
-        return found[0]
 
     def decisions(self) -> list[Decision]:
         """Returns all decisions, the oldest first."""
@@ -130,7 +134,16 @@ class Studies:
             return status.st_mtime_ns, status.st_size
         return 0, 0
 
-    def decide(self, kept: KeptStudy, state: State, *, data: str = "", reason: str = "") -> None:
+    def decide(
+        self,
+        kept: KeptStudy,
+        state: State,
+        *,
+        data: str = "",
+        reason: str = "",
+        trainings: int | None = None,
+        evaluations: int | None = None,
+    ) -> None:
         """Store a decision. reason: a text for the organiser."""
         if kept.state not in _MAY_FOLLOW[state]:
             right = "withdraw" if state == "rejected" else "reject"
@@ -145,9 +158,11 @@ class Studies:
             decided_at=time.time(),
             by=_user(),
             data=data,
+            trainings=trainings,
+            evaluations=evaluations,
         )
         with trying_to(f"write {self._decisions}"), FileLock(self._folder / ".lock"):
-            text = _DECISIONS.dump_json([*self.decisions(), decision], indent=1)
+            text = _DECISIONS.dump_json([*self.decisions(), decision], indent=1, exclude_none=True)
             replace_file(self._decisions, text)
 
     def unpack(self, kept: KeptStudy) -> str:
@@ -166,6 +181,12 @@ class Studies:
 
 def _last_change(kept: KeptStudy) -> float:
     return kept.decision.decided_at if kept.decision else kept.received_at
+
+
+def _asked(file: Path) -> int | None:
+    with suppress(OSError, ValueError):
+        return int(file.read_text())
+    return None
 
 
 def _read(file: Path, sha256: str) -> Study | None:

@@ -43,7 +43,7 @@ class StudyDesk:
             _log.warning(f"ignored the proposal of the study {study.name}: the site {closed}")
             return
         self._gate.record("proposal", study=sha256, name=study.name, code=hashes_of(study.code))
-        self._studies.keep(study)
+        self._studies.keep(study, proposal.trainings)
         if is_new:
             _log.info(
                 f"the organiser proposes the study {study.name}. To read it, run: fluffle site "
@@ -56,7 +56,7 @@ class StudyDesk:
 
         Returns whether the studies have changed. While the policy forbids sending, the news wait.
         """
-        if (stamp := self._studies.stamp()) != self._stamp:
+        if (stamp := (self._studies.stamp(), self._gate.policy_changes)) != self._stamp:
             self._stamp = stamp
             self._log_decisions()
             self._has_news = self._has_news or bool(self._studies.all())

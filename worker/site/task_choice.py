@@ -13,6 +13,7 @@ No code is imported before the choice is made.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,8 +22,10 @@ from fluffle.base.outputs import trying_to
 from fluffle.plugins.user_code import bytes_of, forget_all, place_of
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.run_task import RunTask
+from fluffle.worker.site.inputs import own_plan
 from fluffle.worker.site.policy import SitePolicy
-from fluffle.worker.site.studies import KeptStudy, Studies
+from fluffle.worker.site.studies import Decision, KeptStudy, Studies
+from fluffle.worker.site.study_imports import StudyImports
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.same_task import OtherTask, check_same_task
 
@@ -32,17 +35,21 @@ class Choice:
     """What a site uses for a run."""
 
     run: RunTask
-    #: The hash of the approved study, and its data. Both are empty for the site's own task.
-    study: str = ""
-    data: str = ""
+    #: The approval of the study; None for the site's own task.
+    approval: Decision | None = None
+    #: The hash of the task's file, as a policy lists it; "" if the site has named no file.
+    file_sha256: str = ""
 
 
 class TaskChoice:
     """Makes the right task the task of this process, for one run after another."""
 
-    def __init__(self, policy: SitePolicy, studies: Studies | None, stay: bool) -> None:
+    def __init__(
+        self, policy: Callable[[], SitePolicy], studies: Studies | None, stay: bool
+    ) -> None:
         """The process's present task is the site's own task.
 
+        policy: returns the present policy.
         studies: None for a site without a folder.
         stay: whether the first run may begin long after the own task's module was loaded.
         """
@@ -51,6 +58,7 @@ class TaskChoice:
         self._own_task, self._own_data = registry.in_use()
         self._is_fresh = not stay
         self._choice: Choice | None = None
+        self._imports: StudyImports | None = None
         #: The plan and the decisions for which ``_choice`` was made.
         self._basis: tuple[Plan, object] | None = None
 
@@ -67,17 +75,33 @@ class TaskChoice:
         """
         if plan.run is None:
             return None
-        basis = plan, self._studies and self._studies.stamp()
+        basis = plan, self.decisions_stamp()
+        sha256 = self._choice.file_sha256 if self._choice else ""
+        if sha256 and self._policy().objection_to_task(sha256):
+            self.forget()  # the policy has changed, and the next loading says so
         if basis == self._basis:
             return self._choice
         self._basis = None
         related = self._related(plan)
         if decided := _last_decided(plan, related):
             self._use_study(plan.run, decided)
-        elif Choice(plan.run) != self._choice:
+        elif not self._has_chosen(plan.run, None):
             self._use_own(plan, plan.run, related)
         self._basis = basis
         return self._choice
+
+    def decisions_stamp(self) -> object:
+        """Returns a value that changes with every decision. For any thread."""
+        return self._studies and self._studies.stamp()
+
+    def own_plan(self, plan: Plan) -> Plan:
+        """Returns the plan with which the site computes, after ``choose``."""
+        is_study = self._choice is not None and self._choice.approval is not None
+        return own_plan(plan, self._policy().data.seed, is_study)
+
+    def _has_chosen(self, run: RunTask, approval: Decision | None) -> bool:
+        choice = self._choice
+        return choice is not None and (choice.run, choice.approval) == (run, approval)
 
     def is_still_allowed(self) -> bool:
         """Returns whether the decisions still allow the last choice; True if there is none.
@@ -93,7 +117,7 @@ class TaskChoice:
             decided = _last_decided(plan, self._related(plan))
         except UserError:  # the next choice reports it
             return False
-        return decided.state == "approved" if decided else not self._choice.study
+        return decided.state == "approved" if decided else self._choice.approval is None
 
     def _related(self, plan: Plan) -> list[KeptStudy]:
         """Returns the studies with the run's name and code."""
@@ -106,11 +130,11 @@ class TaskChoice:
         if kept.state != "approved":
             self.forget()
             raise OtherTask(f"the site has {kept.state} the {kept}")
-        choice = Choice(run, kept.sha256, kept.decision.data)
-        if choice != self._choice:
+        if not self._has_chosen(run, kept.decision):
             self.forget()
-            self._load(self._studies.unpack(kept), Path(choice.data))
-            self._choice = choice
+            task = self._studies.unpack(kept)
+            self._imports = StudyImports(place_of(task, Path())[0].parent, kept.study.modules)
+            self._choice = Choice(run, kept.decision, self._load(task, Path(kept.decision.data)))
 
     def _use_own(self, plan: Plan, run: RunTask, related: list[KeptStudy]) -> None:
         if not self._is_fresh:
@@ -126,9 +150,8 @@ class TaskChoice:
             if related:
                 raise OtherTask(_not_approved(plan, related)) from None
             raise
-        if self._own_task is not None:
-            self._load(self._own_task, self._own_data)
-        self._choice = Choice(run)
+        sha256 = "" if self._own_task is None else self._load(self._own_task, self._own_data)
+        self._choice = Choice(run, None, sha256)
 
     def forget(self) -> None:
         """Drop the chosen task with its code and data. The next choice loads them again."""
@@ -136,23 +159,30 @@ class TaskChoice:
         self._basis = None
         self._is_fresh = False
         registry.forget()
+        if self._imports is not None:
+            self._imports.close()
+            self._imports = None
 
-    def _load(self, task: str, data: Path | None) -> None:
+    def _load(self, task: str, data: Path | None) -> str:
+        """Returns the hash of the task's file."""
         file, _ = place_of(task, Path())
         with trying_to(f"read the task {file}"):
             sha256 = hashlib.sha256(bytes_of(file)).hexdigest()
-        if objection := self._policy.objection_to_task(sha256):
+        if objection := self._policy().objection_to_task(sha256):
             raise UserError(objection)
         try:
             registry.use(task, data)
         except UserError:
             forget_all(file.parent)  # or the next study would import this one's modules
             raise
+        return sha256
 
 
 def _last_decided(plan: Plan, related: list[KeptStudy]) -> KeptStudy | None:
     """Returns the study whose decision applies to this plan; None if there is none."""
     decided = [one for one in related if one.decision and not one.study.other_settings(plan)]
+    # A decision about a study with less protection does not overrule one about this very study.
+    decided = [one for one in decided if one.study.is_exactly(plan)] or decided
     return decided[-1] if decided else None
 
 

@@ -193,7 +193,7 @@ def load_task(plan: Plan) -> Task:
             kind = _class_in_run(name, plan.run, local)
         data = _told[1] or plan.data
         reading = rules_in_use(), None if kind in TASKS.values() else plan.run
-        return _load(kind, plan.task, plan.partition, plan.seed, plan.code, data, reading)
+        return _load(kind, plan.task, plan.partition, plan.task_seed, plan.code, data, reading)
 
 
 def local_task(name: str) -> str | None:

@@ -30,9 +30,12 @@ class Job:
     version: int = 0
     #: The number of optimizer steps, if the strategy sets it for this turn.
     steps: int | None = None
+    #: A site's secret seed, which replaces the run's seed.
+    own_seed: int | None = None
 
     def streams(self, seed: int) -> Streams:
         """Returns the training's random numbers in a run with this seed."""
+        seed = seed if self.own_seed is None else self.own_seed
         return Streams(seed, self.client, self.turn, self.version)
 
 

@@ -23,6 +23,14 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Prepare a RabbitMQ server.", no_args_is_help=True)
 
 _ROLES = ("aggregator", "evaluator", "worker", "helper", "onlooker", "admin")
+#: A shell function (virtual host, column, right) that prints a right together with the one in
+#: the table ``$earlier``, because set_permissions would remove those of other federations.
+_ADDED = (
+    "added() { "
+    r"""printf '%s\n' "$earlier" | HOST="$1" NEW="$3" awk -F '\t' -v n="$2" """
+    """'$1 == ENVIRON["HOST"] { old = $n } END { new = ENVIRON["NEW"]; """
+    """print (old == "" ? new : index(old, new) ? old : old "|" new) }'; }"""
+)
 
 Helper = Annotated[bool, typer.Option("--helper")]
 Onlooker = Annotated[bool, typer.Option("--onlooker")]
@@ -53,10 +61,10 @@ def users(
     broker's machine.
 
     With --api, the users are created at once, from any machine. Passwords are random and are stored
-    in files that only you can read; they are not printed. Existing users get the same rights
-    as new ones. To add a site, repeat the command with another --site. To change a user's password,
-    repeat the command with --redraw USER. If a user already exists with another password, the
-    command stops, because this user may belong to another application.
+    in files that only you can read; they are not printed. Existing users also keep the rights
+    that they have. To add a site, repeat the command with another --site. To change a user's
+    password, repeat the command with --redraw USER. If a user already exists with another password,
+    the command stops, because this user may belong to another application.
     """
     from fluffle.broker.admin.definitions import SITE_LIMITS, definitions_of, policies_of
 
@@ -73,6 +81,7 @@ def users(
         for name in rights:
             typer.echo(f"{name}: the password is in {_file_of(passwords, name)}")
         return
+    typer.echo(_ADDED)
     for name, their in rights.items():
         _print_user(passwords, name, vhost, their, name in (redraw or ()))
     for name in site or ():
@@ -156,6 +165,7 @@ def print_site(passwords: Path | None, name: str, vhost: str, rights: Rights, re
     """
     from fluffle.broker.admin.definitions import SITE_LIMITS
 
+    typer.echo(_ADDED)
     _print_user(passwords, name, vhost, rights, redraw)
     _print("set_user_limits", name, json.dumps(SITE_LIMITS))
 
@@ -181,7 +191,10 @@ def _print_user(passwords: Path | None, name: str, vhost: str, their: Rights, re
             _print("authenticate_user", name, then=f"{file} 2> /dev/null || \\")
             _print("add_user", name, then=f"{file} || \\")
             _end(name, name_exists(name))
-    _print("set_permissions", "-p", vhost, name, their.configure, their.write, their.read)
+    _print("list_user_permissions", "--silent", name, before="earlier=$(", then=")")
+    rights = enumerate((their.configure, their.write, their.read), 2)
+    added = "".join(f' "$(added {shlex.join([vhost, str(n), right])})"' for n, right in rights)
+    _print("set_permissions", "-p", vhost, name, then=added)
 
 
 def _rights(

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from filelock import FileLock
 from pydantic import ValidationError
 
+from fluffle.base.durable import make_folders
+from fluffle.base.key_file import private_key
 from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
 from fluffle.commands import options
 from fluffle.commands.service import connect, may_leave_early, metrics_at, serve
 from fluffle.monitor.metrics import WorkerMetrics
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, UserError
+from fluffle.sites.folder import SECRET
 from fluffle.worker.engines.hardware import say_device, take_card
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.registry import DEFAULT, ENGINES, engine_of_class
@@ -25,6 +30,8 @@ from fluffle.worker.site.kept_model import MODELS
 from fluffle.worker.site.service import ResidentService
 from fluffle.worker.site.studies import Studies
 from fluffle.worker.tasks.registry import class_in_file
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +50,8 @@ class SiteOptions:
     #: The folder of `fluffle site init`, for the site's studies and models. A site without such a
     #: folder takes no proposals, and stores no models.
     folder: Path | None = None
+    #: Where the studies and models of this federation are, if not in ``folder`` itself.
+    records: Path | None = None
     stay: bool = False
     #: The time limit for the first connection to the broker, in seconds. Default: no limit.
     connect_timeout: float | None = None
@@ -65,11 +74,16 @@ class SiteOptions:
             )
 
 
-def reside(site: SiteOptions, gated: Callable[[RabbitMQWorkerPort], Gate]) -> None:
+def reside(
+    site: SiteOptions,
+    gated: Callable[[RabbitMQWorkerPort], Gate],
+    on_stop: Callable[[], None] = lambda: None,
+) -> None:
     """Take part in runs until they end, or a signal arrives. Raises: UserError.
 
     gated: a function that puts the site's ``Gate`` between the site and its connection to the
         broker.
+    on_stop: called when the site is told to stop.
     """
     take_card(state_folder())
     options.use_task(site.task, site.data, 1)
@@ -83,19 +97,34 @@ def reside(site: SiteOptions, gated: Callable[[RabbitMQWorkerPort], Gate]) -> No
         ready.waits = port.waits
         gate = gated(port)
         metrics = WorkerMetrics(registry, 1)
+        records = site.records or site.folder
         service = ResidentService(
             gate,
             site.client,
             stay=site.stay,
             states=ClientStates(site.state, memory_bytes=0),
-            models_folder=site.folder / MODELS
-            if site.folder
-            else site.state / MODELS / site.client,
-            studies=Studies(site.folder) if site.folder else None,
+            models_folder=records / MODELS if records else site.state / MODELS / site.client,
+            studies=Studies(site.folder, records) if site.folder else None,
+            secret=_secret(site),
             on_model=metrics.on_model,
             on_turn=metrics.on_turn,
         )
-        serve(service, gate.close, site.parent)
+        serve(service, gate.close, site.parent, on_stop)
+
+
+def _secret(site: SiteOptions) -> bytes:
+    """Returns the key that fixes the site's random numbers. Raises: UserError."""
+    file = site.folder / SECRET if site.folder else site.state / f"{site.client}.{SECRET}"
+    try:
+        make_folders(file.parent)
+        with FileLock(file.with_suffix(".lock")):  # each federation has a process
+            return private_key(file)
+    except OSError as error:
+        _log.warning(
+            f"cannot store a key in {file} ({error.strerror}), so the site's random numbers change "
+            "with each start"
+        )
+        return os.urandom(32)
 
 
 def import_keras_ahead(task: str | None) -> None:

@@ -97,10 +97,21 @@ class Runnable(Protocol):
         ...
 
 
-def serve(service: Runnable, close: Callable[[], None], parent: int) -> None:
+def serve(
+    service: Runnable,
+    close: Callable[[], None],
+    parent: int,
+    on_stop: Callable[[], None] = lambda: None,
+) -> None:
     """Run the service until the run ends, a signal arrives, or the process with the id ``parent``
     ends. If ``parent`` is 0, the service does not watch a process.
+
+    on_stop: called when a signal stops the service.
     """
+
+    def stop() -> None:
+        service.stop()
+        on_stop()
 
     def leave() -> None:
         service.stop()
@@ -109,7 +120,7 @@ def serve(service: Runnable, close: Callable[[], None], parent: int) -> None:
 
     end_with(parent, leave)
     try:
-        with stopping(service.stop):
+        with stopping(stop):
             service.run()
         _log.info("done")
     finally:

@@ -6,7 +6,9 @@ import logging
 import os
 import signal
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Annotated
@@ -133,7 +135,7 @@ def init(
     service: Annotated[str, typer.Option(metavar="compose|systemd|kubernetes")] = "",
 ) -> None:
     """Create a site's folder from an invitation: settings, a policy to edit, and a password or
-    key.
+    key. If the folder has this site already, add the invitation's federation to it.
 
     invitation: The file from the organiser.
     service: Also write files for a service that keeps the site running, even after a restart of the
@@ -143,7 +145,17 @@ def init(
 
     data = data_in(service) if service else ""
     invited = Invitation.read(invitation)
+    if (folder / SITE).exists() and not service:
+        SiteFolder.read(folder).add(invited)
+        typer.echo(
+            f"{invited.name} now also takes part in the federation {invited.federation}, with the "
+            "studies that it approves there. A running site needs no restart. The site keeps its "
+            "password and its policy, but counts the policy's budgets for each federation."
+        )
+        _say_what_leaves(folder)
+        return
     site = SiteFolder.make(folder, invited, data)
+    _say_what_leaves(folder)
     if invited.certificate:
         _ask(site)
     allow = f"and write into {folder / POLICY} what may leave the site."
@@ -158,6 +170,16 @@ def init(
         )
     if service:
         typer.echo(WRITERS[service](site))
+
+
+def _say_what_leaves(folder: Path) -> None:
+    from fluffle.sites.review import visible
+    from fluffle.sites.sharing import what_leaves
+    from fluffle.worker.site.policy import SitePolicy
+
+    typer.echo(f"{folder / POLICY} lets this leave the site:")
+    for line in what_leaves(SitePolicy.read(folder / POLICY)):
+        typer.echo(f"  {visible(line)}")
 
 
 @app.command(cls=options.Command)
@@ -246,19 +268,22 @@ def check(
     folder: Folder,
     experiment: Path | None = None,
     study: Annotated[str, typer.Option(metavar="HASH")] = "",
+    federation: site_studies.Federation = "",
 ) -> None:
     """Train once on the site's data and show what would be sent. Nothing is sent.
 
     experiment: The organiser's experiment file. Default: a minimal experiment.
-    study: Try this approved study on its data, instead of the task in site.toml.
+    study: Try this approved study, with its settings and data, instead of the task in site.toml.
     """
     from fluffle.schemas.masking import signer_key
     from fluffle.sites.trial import dry_run
     from fluffle.worker.site.policy import SitePolicy
+    from fluffle.worker.site.study_imports import StudyImports
 
     site = SiteFolder.read(folder).placed()
+    approved = None
     if study:
-        site = site_studies.with_study(site, study)
+        site, approved = site_studies.with_study(site, study, federation)
     policy = SitePolicy.read(folder / POLICY)
     sha256 = site.task_sha256()
     typer.echo(f"task file: SHA-256 {sha256}")
@@ -267,9 +292,11 @@ def check(
         typer.echo(f"this site signs its updates for secure aggregation with the key {public}")
     if objection := policy.objection_to_task(sha256):
         raise UserError(objection)
-    options.use_task(site.task, Path(site.data) if site.data else None, 1)
-    for line in dry_run(site, policy, experiment):
-        typer.echo(line)
+    code = Path(site.task.rpartition(":")[0]).parent
+    with closing(StudyImports(code, approved.modules if approved else ())):
+        options.use_task(site.task, Path(site.data) if site.data else None, 1)
+        for line in dry_run(site, policy, experiment, approved):
+            typer.echo(line)
 
 
 @app.command(cls=options.Command)
@@ -278,9 +305,18 @@ def join(
     stay: bool = False,
     metrics_port: options.MetricsPort = None,
     metrics_address: str = "127.0.0.1",
+    only: Annotated[str, typer.Option(hidden=True, help="Serve this further federation.")] = "",
+    parent: options.Parent = 0,
 ) -> None:
     """Train on the site's data until the run ends. The site sends only what its policy allows."""
-    site = SiteFolder.read(folder).placed()
+    site = SiteFolder.read(folder)
+    metrics = metrics_address, metrics_port
+    if only:
+        # The process of a site that was killed may still be ending.
+        with FileLock(site.records(only) / ".lock"):
+            _join(replace(site, task="", data=""), only, stay, metrics, parent)
+        return
+    site = site.placed()
     try:
         lock = FileLock(folder / ".lock").acquire(timeout=0)
     except Timeout:
@@ -292,7 +328,7 @@ def join(
     with lock:
         try:
             write_file(folder / "pid", str(os.getpid()))
-            _join(site, stay, (metrics_address, metrics_port))
+            _join_all(site, stay, metrics)
         finally:
             (folder / "pid").unlink(missing_ok=True)
 
@@ -330,43 +366,72 @@ for command in (
     app.command(cls=options.Command)(command)
 
 
-def _join(joined: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> None:
+def _join_all(site: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> None:
+    from fluffle.base.signals import stopping
+    from fluffle.sites.federations import FurtherFederations
+
+    further = FurtherFederations(site, stay)
+    try:
+        _join(site, site.federation, stay, metrics, on_stop=further.stop)
+    except BaseException:
+        further.stop()
+        raise
+    finally:
+        with stopping(further.stop):
+            failed = further.wait()
+    if failed:
+        raise UserError(f"The site has failed in the federation {failed[0]}. The log says why.")
+
+
+def _join(
+    joined: SiteFolder,
+    federation: str,
+    stay: bool,
+    metrics: tuple[str, int | None],
+    parent: int = 0,
+    on_stop: Callable[[], None] = lambda: None,
+) -> None:
     from fluffle.commands.reside import SiteOptions, reside
     from fluffle.worker.services.client_state import STATES
     from fluffle.worker.site.audit import AuditLog
     from fluffle.worker.site.gate import Gate
     from fluffle.worker.site.policy import SitePolicy
+    from fluffle.worker.site.policy_file import PolicyFile
     from fluffle.worker.site.studies import Studies
 
+    records = joined.records(federation)
     site = SiteOptions(
         client=joined.name,
         url=joined.url,
-        federation=joined.federation,
+        federation=federation,
         task=joined.task or None,
         data=Path(joined.data) if joined.data else None,
-        state=joined.folder / STATES,
+        state=records / STATES,
         folder=joined.folder,
         metrics=metrics,
         stay=stay,
+        records=records,
+        parent=parent,
     )
     site.check()
     policy = SitePolicy.read(joined.folder / POLICY)
-    if not joined.task and (policy.studies.proposals or Studies(joined.folder).all()):
-        _log.info(f"{SITE} names no task, so this site trains only the studies that it approves")
+    if not joined.task and (
+        policy.studies.proposals or Studies(joined.folder, records).all() or parent
+    ):
+        _log.info(
+            f"in the federation {federation}, this site trains only the studies that it approves"
+        )
     elif objection := policy.objection_to_task(joined.task_sha256()):
         raise UserError(objection)
-    audit = AuditLog(joined.folder / AUDIT)
+    audit = AuditLog(records / AUDIT)
 
     def gated(port: RabbitMQWorkerPort) -> Gate:
-        if policy.traffic.bytes_a_second is not None:
-            port.pace(policy.traffic.bytes_a_second)
-        return Gate(
-            port, policy, audit, signing_key=joined.signing_key(), letterbox=port.letterbox()
-        )
+        file = PolicyFile(joined.folder / POLICY, lambda new: port.pace(new.traffic.bytes_a_second))
+        return Gate(port, file, audit, signing_key=joined.signing_key(), letterbox=port.letterbox())
 
     # If the user keeps this hash, a later check can show whether the log was replaced.
     _log.info(f"the last hash in {audit.path} is {audit.head}")
     try:
-        reside(site, gated)
+        reside(site, gated, on_stop)
     finally:
         _log.info(f"the last hash in {audit.path} is {audit.head}")

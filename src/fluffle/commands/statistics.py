@@ -58,6 +58,7 @@ def statistics(
     console = Console(highlight=False, markup=False, emoji=False)
     _print_counts(console, pooled)
     _print_columns(console, pooled)
+    console.print("Sites add a little noise to each number, and withhold small counts.\n")
     _print_normalization(console, pooled)
     for line in [*without, *pooled.differences()]:
         console.print(printable(line, 2000), style="yellow", soft_wrap=True)

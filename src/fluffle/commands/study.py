@@ -23,12 +23,15 @@ def propose(
     purpose: Annotated[str, typer.Option()],
     settings: options.Settings = None,
     federation: str = "fluffle",
+    trainings: Annotated[int | None, typer.Option(min=1, max=2**53)] = None,
 ) -> None:
     """Send an experiment's task files and training settings to its sites, for their approval.
 
     Connect as the aggregator's user. Sites that are away get the proposal when they are back.
 
     purpose: What the study is for. The people at the sites read this text.
+    trainings: How many trainings each site is asked to approve, for all runs together. Default:
+        twice experiment.versions.
     """
     from fluffle.broker.admin.post_office import send_to_sites
     from fluffle.config.lookup import load_source
@@ -38,8 +41,10 @@ def propose(
     experiment, code = load_source(file, settings or [], os.environ)
     study = study_of(experiment, code, purpose)
     sites = tuple(experiment.residents)
-    send_to_sites(url, federation, Proposal(study=study, sites=sites, sent_at=time.time()))
-    typer.echo(f"proposed the study {study.name} to {', '.join(sites)}")
+    trainings = trainings or 2 * experiment.experiment.versions  # a site may repeat a version
+    proposal = Proposal(study=study, sites=sites, sent_at=time.time(), trainings=trainings)
+    send_to_sites(url, federation, proposal)
+    typer.echo(f"proposed the study {study.name} to {', '.join(sites)}, for {trainings} trainings")
     typer.echo(f"files: {', '.join(study.files)}")
     typer.echo(f"hash: {study.sha256}")
 

@@ -27,10 +27,11 @@ CodeFiles = dict[str, bytes]
 GIVEN = "_given_as_text"
 
 
-def files_of(names: Iterable[str], folder: Path) -> CodeFiles:
+def files_of(names: Iterable[str], folder: Path, own_first: bool = False) -> CodeFiles:
     """Returns the files of these classes. Files that this machine does not have are left out.
 
     names: such as ``my_task.py:MyTask``. Names of built-in or installed plug-ins have no files.
+    own_first: include local modules that have the name of an installed package.
     """
     files: CodeFiles = {}
     for name in filter(user_code.is_custom, names):
@@ -40,7 +41,7 @@ def files_of(names: Iterable[str], folder: Path) -> CodeFiles:
             continue
         if defined_here is None:
             path, _ = user_code.place_of(name, folder)
-            files |= _with_imports(path, folder.resolve(), user_code.bytes_of)
+            files |= _with_imports(path, folder.resolve(), user_code.bytes_of, own_first)
         else:
             files |= _files_of_class(defined_here)
     return dict(sorted(files.items()))
@@ -123,7 +124,9 @@ def _source_of(kind: type) -> str:
     return "\n".join(texts)
 
 
-def _with_imports(first: Path, folder: Path, read: Callable[[Path], bytes]) -> CodeFiles:
+def _with_imports(
+    first: Path, folder: Path, read: Callable[[Path], bytes], own_first: bool = False
+) -> CodeFiles:
     """Returns a file, and all local files that it imports, directly or through other files."""
     if not first.is_relative_to(folder):
         folder = first.parent
@@ -136,18 +139,19 @@ def _with_imports(first: Path, folder: Path, read: Callable[[Path], bytes]) -> C
             continue
         with suppress(OSError):
             files[name] = read(path)
-            imported = _imported(files[name], path, (first.parent, folder))
+            imported = _imported(files[name], path, (first.parent, folder), own_first)
             waiting += [file for file in imported if file.is_relative_to(folder)]
     return files
 
 
-def _imported(content: bytes, path: Path, roots: Sequence[Path]) -> Iterator[Path]:
+def _imported(content: bytes, path: Path, roots: Sequence[Path], own_first: bool) -> Iterator[Path]:
     """Yields the local files that a file imports. roots: the folders on the module path."""
     try:
         with warnings.catch_warnings(action="ignore"):
             tree = ast.parse(content)
     except (SyntaxError, ValueError):  # loading the file reports the error
         return
+    is_hidden = is_reserved if own_first else _is_installed
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             modules = [alias.name for alias in node.names]
@@ -160,7 +164,7 @@ def _imported(content: bytes, path: Path, roots: Sequence[Path]) -> Iterator[Pat
         for module in modules:
             for root in path.parents[level - 1 : level] if level else roots:
                 local = [*_files_of_module(module, root)]
-                if local and (level or not _is_installed(module)):
+                if local and (level or not is_hidden(module)):
                     yield from local
 
 
@@ -172,12 +176,18 @@ def _files_of_module(module: str, root: Path) -> Iterator[Path]:
         root /= part
 
 
+def is_reserved(module: str) -> bool:
+    """Returns whether a module is part of Python or of Fluffle."""
+    top = module.partition(".")[0]
+    return top == "fluffle" or top in sys.stdlib_module_names
+
+
 def _is_installed(module: str) -> bool:
     """Returns whether a module is part of Python, of Fluffle or of an installed package. Python
     prefers such a module to a user's file with the same name.
     """
     top = module.partition(".")[0]
-    if top == "fluffle" or top in sys.stdlib_module_names:
+    if is_reserved(top):
         return True
     spec = PathFinder.find_spec(top, [*site.getsitepackages(), site.getusersitepackages()])
     return spec is not None and spec.origin is not None

@@ -21,19 +21,20 @@ def file_name(name: str) -> str:
     return PurePosixPath(name.rpartition(":")[0]).name.removesuffix(".py") + ".py"
 
 
-def task_files(name: str, file: Path) -> CodeFiles:
+def task_files(name: str, file: Path, own_first: bool = False) -> CodeFiles:
     """Returns the files of a task; none if its file is missing.
 
     name: the task's name in the experiment. file: this machine's copy, which may have another name.
+    own_first: as in ``files_of``.
     """
     file = file.resolve()
-    files = files_of([f"{file.name}:Task"], file.parent)
+    files = files_of([f"{file.name}:Task"], file.parent, own_first)
     if file.name in files:
         files[file_name(name)] = files.pop(file.name)
     return files
 
 
-def task_sha256(name: str, code: Path) -> str:
+def task_sha256(name: str, code: Path, own_first: bool = False) -> str:
     """Returns the hash of an experiment's task; "" if its file is not in the folder ``code``."""
-    files = task_files(name, place_of(name, code)[0])
+    files = task_files(name, place_of(name, code)[0], own_first)
     return code_sha256(files) if files else ""

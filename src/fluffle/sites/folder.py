@@ -7,9 +7,11 @@
     key.pem, cert.pem  the site's key and certificate, if it has them (``fluffle.sites.keys``)
     ca.pem             the trusted certificate authority, if the invitation contained one
     signing.key        signs updates in secure aggregation; created by ``fluffle site check``
+    secret.key         fixes the random numbers of trainings, and the noise of statistics
     audit.jsonl        what the site received and sent (``fluffle.worker.site.audit``)
     studies/           proposed studies, and the decisions (``fluffle.worker.site.studies``)
     clients/           the state that the site keeps between trainings, such as personal layers
+    federations/NAME/  the audit log, studies, state and models of each further federation
 
 An invitation is one JSON file from the organiser. An invitation with a password must be sent over
 a secure channel. If the invitation has no password, the site creates its own key.
@@ -29,6 +31,7 @@ from pathlib import Path
 from fluffle.base.key_file import private_key
 from fluffle.base.outputs import trying_to
 from fluffle.base.toml_file import SLASHES, read_toml
+from fluffle.broker.topology import MAX_FEDERATIONS, Topology
 from fluffle.schemas import UserError
 from fluffle.schemas.masking import require_cryptography
 
@@ -38,6 +41,8 @@ PASSWORD = "password"
 CA = "ca.pem"
 AUDIT = "audit.jsonl"
 PROXY_PASSWORD = "proxy-password"
+SECRET = "secret.key"
+FEDERATIONS = "federations"
 SIGNING_KEY = "signing.key"
 #: The site's key, a new key that has no certificate yet, and the certificate.
 KEY = "key.pem"
@@ -136,6 +141,34 @@ class SiteFolder:
                 raise UserError(f"{path}: {key} has a tab or another control character: {SLASHES}")
         return cls(folder, **keys)
 
+    @property
+    def federations(self) -> list[str]:
+        """The federation of ``site.toml``, and then those of later invitations."""
+        further = sorted(path.name for path in self.folder.glob(f"{FEDERATIONS}/*/"))
+        return list(dict.fromkeys([self.federation, *further]))
+
+    def records(self, federation: str) -> Path:
+        """Returns the folder with the audit log, the studies and the models of a federation."""
+        is_first = federation == self.federation
+        return self.folder if is_first else self.folder / FEDERATIONS / federation
+
+    def add(self, invitation: Invitation) -> None:
+        """Accept an invitation to a further federation. Raises: UserError."""
+        federation = Topology(invitation.federation).federation
+        is_same_user = (invitation.name, invitation.broker) == (self.name, self.broker)
+        if not is_same_user or federation in self.federations:
+            raise UserError(
+                f"{self.folder} is not empty, and the invitation is not to a further federation of "
+                "its site and broker. Choose a new folder for the site."
+            )
+        if len(self.federations) >= MAX_FEDERATIONS:
+            raise UserError(
+                f"A site takes part in at most {MAX_FEDERATIONS} federations. Move one out of "
+                f"{self.folder / FEDERATIONS}."
+            )
+        with trying_to(f"create {self.records(federation)}"):
+            self.records(federation).mkdir(parents=True)
+
     def placed(self) -> SiteFolder:
         """Returns the site with full paths of its task file and its data. Raises: UserError."""
         file, _, name = self.task.rpartition(":")
@@ -232,7 +265,8 @@ def write_file(path: Path, text: str, private: bool = False) -> None:
     """Write a file. If the file is ``private``, only you can read it. Raises: UserError."""
     with trying_to(f"write {path}"):
         mode = 0o600 if private else 0o644
-        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "w") as file:
+        opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
+        with os.fdopen(opened, "w", encoding="utf-8") as file:
             if private:  # the old file may have been readable by others
                 os.fchmod(file.fileno(), mode)
             file.write(text)

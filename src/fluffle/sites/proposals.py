@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,8 +13,19 @@ from fluffle.broker.admin.post_office import letters_from_sites, letters_to_site
 from fluffle.plugins.task_code import file_name, is_in_file, task_files
 from fluffle.plugins.user_code import place_of
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.studies import MAX_REASON, Proposal, Standings, Study, site_settings
+from fluffle.schemas.studies import (
+    MAX_REASON,
+    Proposal,
+    Standings,
+    Study,
+    privacy_promises,
+    promises_of,
+    site_settings,
+)
 from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.tasks.same_task import SHORT
+
+_log = logging.getLogger(__name__)
 
 NO_ANSWER = "no answer"
 
@@ -53,9 +65,14 @@ def study_of(experiment: Experiment, code: Path, purpose: str) -> Study:
     if objection := SitePolicy().objection_to(plan):
         raise UserError(f"Every site would refuse this experiment, because {objection}.")
     file, kind = place_of(name, code)
-    files = task_files(name, file)
+    files = task_files(name, file, own_first=True)
     if not files:
         raise UserError(f"there is no file {file}")
+    for hidden in sorted(files.keys() - task_files(name, file).keys()):
+        _log.warning(
+            f"Sites will import {hidden}, but on this machine an installed package hides this "
+            "file. If an evaluator needs it, rename the file."
+        )
     try:
         return Study(
             name=experiment.experiment.name,
@@ -63,6 +80,7 @@ def study_of(experiment: Experiment, code: Path, purpose: str) -> Study:
             task=f"{file_name(name)}:{kind}",
             files={path: _text(path, content) for path, content in files.items()},
             settings=site_settings(plan),
+            promises=promises_of(plan, privacy_promises(experiment)),
         )
     except ValidationError as error:
         raise UserError(f"The study cannot be proposed: {_problem(error)}.") from None
@@ -91,13 +109,18 @@ def polls(url: str, federation: str) -> list[Poll]:
     for proposal in letters_to_sites(url, federation, Proposal):
         sha256 = proposal.study.sha256
         poll = found.setdefault(sha256, Poll(proposal.study, {}))
-        poll.answers.update({site: _answer(standings.get(site), sha256) for site in proposal.sites})
+        poll.answers.update(
+            {site: _answer(standings.get(site), poll.study) for site in proposal.sites}
+        )
     return list(found.values())
 
 
-def _answer(told: Standings | None, sha256: str) -> Answer:
-    if told is not None and (standing := told.studies.get(sha256)):
+def _answer(told: Standings | None, study: Study) -> Answer:
+    if told is not None and (standing := told.studies.get(study.sha256)):
         return Answer(standing.state, printable(standing.reason, MAX_REASON))
+    if told is not None and (standing := told.studies.get(study.earlier_sha256)):
+        about = f"as {study.earlier_sha256[:SHORT]}, without the promised protection"
+        return Answer(standing.state, f"{printable(standing.reason, MAX_REASON)} ({about})".strip())
     if told is not None and told.closed:
         return Answer("refused", f"the site {printable(told.closed, MAX_REASON)}")
     return Answer(NO_ANSWER)

@@ -1,39 +1,143 @@
-"""Shows a proposed study to a person. The organiser's texts must not be able to hide anything, so
-every character that a terminal would not simply print is shown as an escape.
+"""Shows a proposed study to a person, in a terminal or as a page to print and sign.
+
+The organiser's texts must not be able to hide anything, so every character that would not simply
+be printed is shown as an escape.
 """
 
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator
+from dataclasses import dataclass
+from html import escape
 
+from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import hashes_of
+from fluffle.schemas.protection import is_protection
+from fluffle.schemas.tables.training import TrainingTable
+from fluffle.sites.folder import filled
+from fluffle.sites.sharing import what_leaves
+from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.studies import KeptStudy
+from fluffle.worker.site.usage import Usage, Use
+
+_MAY_CHANGE = (
+    "the weights that the site trains and measures; chosen weights can reveal single rows",
+    "the numbers of runs and versions, within the amount of use",
+    "the other sites, and how the aggregator combines updates",
+    "the protection, but only to more of it",
+)
 
 
-def review(kept: KeptStudy) -> Iterator[str]:
-    """Yields the lines that show all of a study."""
+@dataclass(frozen=True)
+class Review:
+    """All that an approval covers."""
+
+    facts: dict[str, str]
+    #: The lines under each heading.
+    parts: dict[str, list[str]]
+    files: dict[str, list[str]]
+
+    def lines(self) -> Iterator[str]:
+        """Yields the lines for a terminal."""
+        yield from (f"{name:12}{text}" for name, text in self.facts.items())
+        for heading, lines in self.parts.items():
+            yield from ("", heading, *(f"  {line}" for line in lines))
+        for heading, lines in self.files.items():
+            yield from ("", heading)
+            yield from (f"{number:5}  {line}".rstrip() for number, line in enumerate(lines, 1))
+
+    def page(self) -> str:
+        """Returns the same as a page without scripts, with room for signatures."""
+        facts = (
+            f"<tr><th>{name}</th><td>{escape(text)}</td></tr>" for name, text in self.facts.items()
+        )
+        parts = (_section(heading, lines, "ul") for heading, lines in self.parts.items())
+        files = (_section(heading, lines, "ol") for heading, lines in self.files.items())
+        return filled(
+            "review.html",
+            name=escape(self.facts["study"]),
+            hash=escape(self.facts["hash"]),
+            facts="\n".join(facts),
+            parts="\n".join(parts),
+            files="\n".join(files),
+        )
+
+
+def review(kept: KeptStudy, site: str, federation: str, policy: SitePolicy, usage: Usage) -> Review:
+    """Returns what a person must know to decide about a study."""
     study = kept.study
-    yield f"study     {study.name}"
-    yield f"hash      {kept.sha256}"
-    yield f"state     {kept.state}"
-    if kept.decision and kept.decision.data:
-        yield f"data      {kept.decision.data}"
-    yield f"task      {study.task}"
-    yield from ("", "purpose")
-    yield from (f"  {line}" for line in _lines(study.purpose))
-    yield from ("", "settings (all others have their defaults)")
-    yield from (f"  {_visible(key)} = {_visible(text)}" for key, text in study.settings.items())
-    for name, sha256 in hashes_of(study.code).items():
-        yield from ("", f"file {name} (SHA-256 {sha256})")
-        lines = _lines(study.files[name])
-        yield from (f"{number:5}  {line}".rstrip() for number, line in enumerate(lines, 1))
+    decision = kept.decision
+    facts = {"study": study.name, "hash": kept.sha256, "site": site, "federation": federation}
+    facts["state"] = kept.state
+    if decision is not None:
+        day = time.strftime("%Y-%m-%d %H:%M", time.localtime(decision.decided_at))
+        facts["state"] += f" by {decision.by}, {day}"
+    facts["data"] = (decision and decision.data) or "none; an approval names them with --data"
+    facts["task"] = study.task
+    terms = study.promises | study.settings
+    parts = {
+        "purpose, in the organiser's words": _lines(study.purpose),
+        "protection that every run must have": [*_protection(terms)],
+        "amount of use": [*_amount(kept, usage)],
+        "settings that every run must have": [*_settings(terms)],
+        "what leaves, by the site's present policy": [*what_leaves(policy)],
+        "what the organiser may still change": [*_MAY_CHANGE],
+    }
+    return Review(
+        {name: visible(text) for name, text in facts.items()},
+        {heading: [*map(visible, lines)] for heading, lines in parts.items()},
+        {
+            f"file {name} (SHA-256 {sha256})": [*map(visible, _lines(study.files[name]))]
+            for name, sha256 in hashes_of(study.code).items()
+        },
+    )
+
+
+def _protection(terms: dict[str, str]) -> Iterator[str]:
+    yield from (f"{key} = {text}" for key, text in terms.items() if is_protection(key))
+    if not any(map(is_protection, terms)):
+        yield "none: the organiser can read each update as it is"
+    if any(key.startswith("privacy.") for key in terms):
+        yield "The aggregator applies [privacy] after it has read the updates. The site refuses"
+        yield "a run that declares less, but cannot see whether the aggregator adds the noise."
+
+
+def _amount(kept: KeptStudy, usage: Usage) -> Iterator[str]:
+    approval = kept.decision
+    if approval is not None and kept.state == "approved":
+        limits: dict[Use, int | None] = {
+            "trainings": approval.trainings,
+            "evaluations": approval.evaluations,
+        }
+        for use, most in limits.items():
+            limit = "no limit" if most is None else f"at most {most:,}"
+            yield f"{use}: {limit}; {usage.of(approval, use):,} used"
+    elif kept.asked is None:
+        yield "no limit, unless the approval sets one with --trainings"
+    else:
+        yield f"{kept.asked:,} trainings and as many evaluations, unless the approval sets others"
+
+
+def _settings(terms: dict[str, str]) -> Iterator[str]:
+    yield from (f"{key} = {text}" for key, text in terms.items() if not is_protection(key))
+    for name, value in TrainingTable().model_dump(exclude_none=True).items():
+        if f"training.{name}" not in terms:
+            yield f"training.{name} = {value_text(value)} (default)"
+    yield "All other keys of [task], [partition], [training] and [weights] keep their defaults."
+
+
+def _section(heading: str, lines: list[str], tag: str) -> str:
+    items = "".join(f"<li>{escape(line)}</li>" for line in lines)
+    return f"<h2>{escape(heading)}</h2>\n<{tag}>{items}</{tag}>"
 
 
 def _lines(text: str) -> list[str]:
     """Returns the lines as Python divides them. A lone carriage return also ends a comment."""
-    return [_visible(line) for line in re.split(r"\r\n|\r|\n", text.rstrip("\r\n"))]
+    return re.split(r"\r\n|\r|\n", text.rstrip("\r\n"))
 
 
-def _visible(text: str) -> str:
+def visible(text: str) -> str:
+    """Returns the text with an escape for each character that would not simply be printed."""
     return "".join(c if c.isprintable() or c == "\t" else ascii(c)[1:-1] for c in text)

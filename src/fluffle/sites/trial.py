@@ -25,13 +25,17 @@ from fluffle.schemas import (
     RunStamp,
     UserError,
 )
+from fluffle.schemas.protection import value_of
 from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS
+from fluffle.schemas.studies import Study
+from fluffle.schemas.tables.secure import SecureTable, scale_of
 from fluffle.sites.folder import SiteFolder
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.held_out import HeldOut
+from fluffle.worker.site.inputs import own_plan
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.service import ResidentService
 from fluffle.worker.tasks.same_task import OtherTask, check_same_task
@@ -39,25 +43,31 @@ from fluffle.worker.tasks.same_task import OtherTask, check_same_task
 _log = logging.getLogger(__name__)
 
 
-def dry_run(site: SiteFolder, policy: SitePolicy, file: Path | None) -> list[str]:
+def dry_run(
+    site: SiteFolder, policy: SitePolicy, file: Path | None, study: Study | None = None
+) -> list[str]:
     """Train once on the site's data, and return what the site would send. Nothing is sent.
 
-    file: the organiser's experiment. Raises: UserError if the site would send nothing.
+    file: the organiser's experiment. study: the approved study, whose settings hold without a file.
+    Raises: UserError if the site would send nothing.
     """
     experiment = _experiment(site, policy, file)
-    if file is not None:
-        _warn_of_other_task(site, experiment, file.parent)
     strategy = make_strategy(experiment)
     plan = Plan.of(
         experiment, strategy.sends, asks_of(strategy), extras=needs_new_workers(strategy)
     )
+    if file is not None:
+        named = RunTask.of("check", task_headers("check", experiment, file.parent))
+        _warn_of_refusal(site, plan.in_run(named), study)
+    elif study is not None:
+        plan = _plan_of(study, site.name)
     broker = EmbeddedBroker()
     leader = broker.aggregator()
     inner = broker.worker(site.name, 0)
     leader.lead(1.0)
     leader.consume(10)
     run = RunStamp(run_id="check", run_started=1, epoch=1)
-    weights = make_tried_trainer(plan).initial()
+    weights = make_tried_trainer(own_plan(plan, policy.data.seed, is_study=False)).initial()
     tensors = broadcast_of(strategy, strategy.init(weights)) if plan.extras else weights
     model = GlobalModel(run=run, version=0, plan=plan, tensors=tensors)
     leader.publish_model(Envelope.of(model, {TAKES_SITE_METRICS: 1}))
@@ -90,13 +100,38 @@ def dry_run(site: SiteFolder, policy: SitePolicy, file: Path | None) -> list[str
     ]
 
 
-def _warn_of_other_task(site: SiteFolder, experiment: Experiment, code: Path) -> None:
-    """Only a warning, because the files in ``code`` may not be the aggregator's."""
-    run = RunTask.of("check", task_headers("check", experiment, code))
+def _warn_of_refusal(site: SiteFolder, plan: Plan, study: Study | None) -> None:
+    """Only a warning, because the files beside the experiment may not be the aggregator's."""
+    assert plan.run is not None
     try:
-        check_same_task(experiment.task.name, run, site.task)
+        if study is None or not study.has_task_of(plan):
+            check_same_task(plan.task.name, plan.run, site.task)
+        if study is not None and (keys := study.other_settings(plan)):
+            raise OtherTask(f"it differs from the study in {', '.join(keys)}")
     except OtherTask as error:
         _log.warning(f"this site would refuse the run: {error}")
+
+
+def _plan_of(study: Study, site: str) -> Plan:
+    """Returns a plan with the approved settings. Raises: UserError."""
+    tables: dict[str, Any] = {name: {} for name in ("task", "partition", "training", "evaluation")}
+    try:
+        for name, text in (study.promises | study.settings).items():
+            table, _, key = name.partition(".")
+            tables[table] = (
+                {**tables.get(table, {}), key: value_of(text)} if key else value_of(text)
+            )
+        tables["task"]["name"] = study.task
+        tables.pop("privacy", None)  # the aggregator applies it
+        if masked := tables.pop("secure_aggregation", None):
+            usual = SecureTable()
+            rounding = {"max_value": usual.max_value, "scale": scale_of(usual, usual.min_clients)}
+            tables["secure"] = {"max_weight": usual.max_weight, **rounding, **masked}
+        return Plan.model_validate({**tables, "seed": 0, "sends": "delta", "residents": site})
+    except (ValueError, TypeError):
+        raise UserError(
+            "This release cannot read the study's settings. Install the organiser's release."
+        ) from None
 
 
 def _experiment(site: SiteFolder, policy: SitePolicy, file: Path | None) -> Experiment:

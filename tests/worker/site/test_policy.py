@@ -334,7 +334,8 @@ def test_budgets_hold_over_restarts_and_come_back_with_time(tmp_path: Path) -> N
 class Outbox(list[Envelope]):
     """A letterbox that receives nothing."""
 
-    send = list.append
+    def send(self, envelope: Envelope, is_allowed: Callable[[], bool]) -> None:
+        self.append(envelope)
 
     def receive(self) -> None:
         return None

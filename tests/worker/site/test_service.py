@@ -188,7 +188,7 @@ def test_a_site_and_an_aggregator_without_a_single_turn(
     assert len(versions) == 4
     assert all("accuracy on 20 held-out examples: global model" in line for line in versions)
     summary = next(line for line in said if line.startswith("contributed"))
-    assert "4 updates, trained on 160 examples" in summary
+    assert "4 of 4 updates counted; trained on 160 examples" in summary
     assert "accuracy on held-out examples: global model" in summary
     bytes_down, bytes_up = ledger.query("SELECT SUM(bytes_down), SUM(bytes_up) FROM updates")[0]
     assert bytes_down > 4 * 60
@@ -228,11 +228,9 @@ def test_a_site_is_told_that_its_updates_come_too_late_to_count(
     assert lead.run() == "finished"
     thread.join(60)
     # Then the slower one hears which key to change, and how many did not count
-    assert any("is too old to count" in line for line in said)
-    assert any("aggregation.max_staleness allows only 0" in line for line in said)
+    assert any("lab-3:v0.0 was not counted (too_stale: " in line for line in said)
     summary = next(line for line in said if line.startswith("contributed"))
-    assert "2 updates, trained on 80 examples" in summary
-    assert "1 updates were too old to count" in summary
+    assert "1 of 2 updates counted, 1 rejected (too_stale); trained on 80" in summary
 
 
 def test_a_site_does_to_its_update_what_the_plan_says_before_it_leaves(site: Path) -> None:
@@ -299,6 +297,17 @@ def test_a_restarted_site_sends_the_very_same_update_which_counts_once(site: Pat
     assert first.update_id == second.update_id
     for name, array in first.tensors.items():
         assert array.tobytes() == second.tensors[name].tobytes()
+
+
+def test_the_organiser_does_not_know_the_order_of_examples(site: Path) -> None:
+    sent = set()
+    for secret, seed in ((b"one", 1), (b"one", 2), (b"two", 1)):
+        federation = Scripted()
+        federation.start(secret=secret)
+        federation.publish(0, experiment=experiment(experiment={"seed": seed}))
+        sent.add((secret, federation.take().tensors["trainable/0"].tobytes()))
+        assert federation.nothing()
+    assert len(sent) == len({update for _, update in sent}) == 2
 
 
 def test_two_versions_are_trained_in_other_orders_of_examples(site: Path) -> None:
@@ -540,9 +549,14 @@ def test_what_a_site_keeps_never_leaves_it_and_is_exact_through_kills(
     # Given what a site's trainings make, one after the other, of versions 0, 2 and 3
     tables = experiment(**PERSONAL)
     trainer = make_trainer(Plan.of(tables, "delta"))
+    stamp = RunStamp(run_id="run", run_started=1, epoch=1)
+    model = GlobalModel(run=stamp, version=0, plan=trainer.plan, tensors=SHARED)
+    seed = ResidentService(Gate(Scripted().port), "lab-3")._seed_for(model)
     state, expected = dict[str, Any](), []
     for version in (0, 2, 3):
-        trained = trainer.train(SHARED, Job("lab-3", 1, state=state, version=version))
+        trained = trainer.train(
+            SHARED, Job("lab-3", 1, state=state, version=version, own_seed=seed)
+        )
         state = trained.state
         expected.append((trained.tensors["trainable/dense/kernel"], state))
     assert sorted(state) == ["optimizer/0", "optimizer/1", "personal/trainable/dense/bias"]

@@ -58,3 +58,9 @@ def test_the_log_has_what_left_and_the_metrics_use_up_no_update(tmp_path: Path) 
     assert (line["what"], line["content"]["metrics"]) == ("sending", arrived)
     assert arrived == {"accuracy": 0.5}
     assert gate.is_open
+
+
+def test_metrics_are_bounded_in_range_digits_and_number() -> None:
+    numbers = SitePolicy.model_validate({"numbers": {"largest": 10.0, "per_message": 3}}).numbers
+    metrics = {"loss": 267.0, "accuracy": 0.876543, "tiny": 1e-20, "fourth": 1.0}
+    assert numbers.bounded(metrics) == {"accuracy": 0.877, "tiny": 0.0}

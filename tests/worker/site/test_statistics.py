@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -12,17 +11,17 @@ from fluffle.schemas.letters import MAX_LETTER_BYTES
 from fluffle.schemas.statistics import MAX_CLASSES, MAX_COLUMNS, MAX_NAME, Column, Statistics
 from fluffle.schemas.tables.data import PartitionTable
 from fluffle.sites.pooled import Pooled, Total
-from fluffle.worker.data.origins import Origin, note
 from fluffle.worker.data.structure import Examples
 from fluffle.worker.site.policy import SharedStatistics
-from fluffle.worker.site.statistics import Withheld, shown_counts, statistics_of
+from fluffle.worker.site.statistics import Withheld, statistics_of
 from fluffle.worker.tasks.task import Task
 
 
 def told(
     x: Any,
     y: Any = None,
-    earlier: Sequence[Statistics] = (),
+    noise: float = 0.0,
+    secret: bytes = b"secret",
     may_leave: tuple[str, ...] = ("*",),
     **declared: Any,
 ) -> Statistics:
@@ -30,7 +29,9 @@ def told(
     examples = Examples(x, np.arange(len(x)) % 2 if y is None else y)
     methods = {"dataset": lambda _: examples, "test": lambda _: examples, "model": lambda _: None}
     task = type("Given", (Task,), methods | declared)(0, PartitionTable(), 0)
-    return statistics_of(task, "request", SharedStatistics(may_leave=may_leave), earlier)
+    return statistics_of(
+        task, "request", SharedStatistics(may_leave=may_leave, noise=noise), secret
+    )
 
 
 def patients(seed: int, count: int = 200, unit: float = 1.0, older: float = 0.0) -> np.ndarray:
@@ -38,14 +39,16 @@ def patients(seed: int, count: int = 200, unit: float = 1.0, older: float = 0.0)
     return np.stack([rng.normal(60 + older, 10, count), unit * rng.lognormal(0, 0.3, count)], 1)
 
 
-def pooled(**sites: np.ndarray) -> Pooled:
-    return Pooled({site: told(x, columns=["age", "creatinine"]) for site, x in sites.items()})
+def pooled(noise: float = 2.0, **sites: np.ndarray) -> Pooled:
+    return Pooled(
+        {site: told(x, noise=noise, columns=["age", "creatinine"]) for site, x in sites.items()}
+    )
 
 
 def test_pooled_values_are_those_of_all_examples_together() -> None:
     sites = {"a": patients(1, 50), "b": patients(2, 400, older=6), "c": patients(3)}
     sites["b"][:40, 0] = np.nan
-    found = pooled(**sites)
+    found = pooled(0.0, **sites)
     everybody = np.concatenate(list(sites.values()))
     assert found.examples == 650
     assert found.classes == {"0": Total(325, False), "1": Total(325, False)}
@@ -96,54 +99,39 @@ def test_images_have_a_column_for_each_channel_and_a_measured_target_is_a_column
     assert len(Pooled({"a": answer}).inputs()) == 3
 
 
-def test_no_small_count_of_a_class_follows_from_the_others() -> None:
-    rng = np.random.default_rng(0)
-    for _ in range(2000):
-        counts = {str(n): int(count) for n, count in enumerate(rng.integers(0, 40, 4))}
-        shown = shown_counts(counts, 10)
-        withheld = [counts[name] for name, count in shown.items() if count is None]
-        assert all(count is None or count == counts[name] >= 10 for name, count in shown.items())
-        assert bool(withheld) == (min(counts.values()) < 10)
-        assert len(withheld) in (0, 4) or (len(withheld) > 1 and sum(withheld) >= 10)
-
-
 def test_a_rare_label_that_the_task_does_not_declare_is_not_named() -> None:
     labels = np.array([0] * 120 + [1] * 78 + [7] * 2)
-    assert told(patients(1), labels).classes == {"0": 120}
+    assert told(patients(1), labels).classes == {"0": 120, "1": 78}
 
 
-def test_few_missing_values_and_rare_values_are_withheld() -> None:
-    x = np.zeros((200, 5))
-    x[:, 0] = patients(1)[:, 0]
-    x[:3, 0] = np.nan  # the count of values would tell of these three
-    x[:2, 1] = 1  # the mean would tell of two
-    x[:, 2] = [2] + [1] * 99 + [0] * 100  # mean and deviation would tell of one
-    x[:, 3] = [*range(5), *[np.nan] * 195]
-    x[:50, 4] = 1
-    few, rare, three, empty, common = told(x).columns
-    assert (few.count, few.missing) == (None, None)
-    assert few.mean == pytest.approx(60, abs=2)
-    assert {rare.mean, rare.deviation, three.mean, three.deviation} == {None}
-    assert empty == Column(name="x[3]")
-    assert (common.count, common.missing, common.mean) == (200, 0, 0.25)
+@pytest.mark.parametrize("ones", [0, 2, 18])
+def test_one_changed_value_disappears_in_the_noise(ones: int) -> None:
+    def means(count: int) -> np.ndarray:
+        x = np.arange(200)[:, None] < count
+        return np.array([told(x, None, 2.0, b"%d" % n).columns[0].mean for n in range(200)])
+
+    change = means(ones + 1) - means(ones)
+    assert change.std() > 2 * 0.005
+    assert 0.4 < (change > 0).mean() < 0.75
 
 
-def test_a_few_new_or_removed_examples_do_not_follow_from_an_earlier_answer() -> None:
-    x = patients(1, 240)
-    y = np.array([0, 1] * 100 + [0] * 39 + [1])
-    first = told(x[:200], y[:200])
-    for count in (199, 209):
-        with pytest.raises(Withheld, match="differs by less than 10 from an earlier answer"):
-            told(x[:count], y[:count], [first])
-    assert told(x[:200] * 88, y[:200], [first]).classes == {"0": 100, "1": 100}
-    assert told(x, y, [first], classes=["0", "1"]).classes == {"0": None, "1": None}
+def test_asking_again_or_in_another_order_gives_the_same_noise() -> None:
+    x = patients(1)
+    assert told(x, noise=2.0) == told(x[::-1], noise=2.0) != told(x, noise=2.0, secret=b"other")
+
+
+def test_an_outlier_does_not_show() -> None:
+    x = patients(1)
+    x[0, 0] = 1e6
+    age = told(x, noise=2.0).columns[0]
+    assert (age.mean, age.deviation) == (pytest.approx(60, abs=3), pytest.approx(10, abs=3))
 
 
 def test_the_policy_chooses_the_columns_and_a_small_site_tells_nothing() -> None:
     answer = told(patients(1), may_leave=("age",), columns=["age", "creatinine"])
     assert answer.columns[0].mean is not None
     assert (answer.columns[1], answer.classes) == (Column(name="creatinine"), {})
-    with pytest.raises(Withheld, match="fewer than 10 examples"):
+    with pytest.raises(Withheld, match="about 10 examples or fewer"):
         told(patients(1, 9))
 
 
@@ -155,61 +143,3 @@ def test_the_largest_answer_fits_into_a_letter_and_a_larger_one_is_refused() -> 
     assert len(answer.body()) <= MAX_LETTER_BYTES
     with pytest.raises(Withheld, match="more than 2,000 columns"):
         told(np.zeros((10, MAX_COLUMNS + 1)))
-
-
-def one_hot(*counts: int) -> np.ndarray:
-    return np.eye(len(counts))[np.repeat(np.arange(len(counts)), counts)]
-
-
-@pytest.mark.parametrize(
-    ("x", "shown"),
-    [
-        (one_hot(120, 3, 60, 17), [0, 2]),
-        (one_hot(120, 3, 73, 4), [0]),  # the two rare ones are few together
-        (one_hot(120, 6, 68, 6), [0, 2]),
-        (one_hot(3, 120, 60, 17)[:, 1:], [0, 1]),  # the rare category has no column
-        (2 * one_hot(120, 3, 60, 17) - 1, [0, 2]),
-        (np.vstack([one_hot(120, 3, 60, 17), np.full((30, 4), np.nan)]), [0, 2]),
-        (np.insert(one_hot(120, 3, 77), 1, np.arange(200) % 2, axis=1), [0, 1]),
-        (np.hstack([one_hot(150, 50), one_hot(17, 3, 180), one_hot(100, 100)]), [0, 1, 4, 5, 6]),
-        (one_hot(120, 10, 70), [0, 1, 2]),
-    ],
-)
-def test_no_rare_category_follows_from_its_siblings(x: np.ndarray, shown: list[int]) -> None:
-    columns = told(x).columns
-    assert [place for place, one in enumerate(columns) if one.mean is not None] == shown
-    assert [place for place, one in enumerate(columns) if one.deviation is not None] == shown
-
-
-def test_a_few_changed_missing_values_do_not_follow_from_an_earlier_answer() -> None:
-    def counts(examples: int, lacking: int, left_out: int, *earlier: Statistics) -> Statistics:
-        x = patients(1, examples)
-        x[:lacking, 0] = np.nan
-        y = np.arange(examples) % 2
-        note(Origin(missing=(("x[0]", left_out),)), y)
-        return told(x, y, earlier)
-
-    first = counts(200, 30, 20)
-    expected = {
-        (200, 30, 20): (170, 50),
-        (200, 28, 20): (None, None),
-        (240, 33, 20): (None, None),  # three of the new examples have no value
-        (240, 67, 20): (None, None),  # three of them have one
-        (200, 30, 21): (170, None),
-        (240, 50, 23): (190, None),
-        (240, 50, 40): (190, 90),
-    }
-    for now, (count, missing) in expected.items():
-        column = counts(*now, first).columns[0]
-        assert (column.count, column.missing) == (count, missing), now
-        assert (column.mean is None) == (count is None), now
-
-
-def test_an_earlier_answer_counts_whatever_its_columns_were() -> None:
-    texts = np.array(["a letter"] * 200)
-    first = told(texts)
-    for x in (texts[:199], patients(1, 199)):
-        with pytest.raises(Withheld, match="differs by less than 10 from an earlier answer"):
-            told(x, earlier=[first])
-    relabelled = np.array([0] * 101 + [1] * 99)
-    assert told(texts, relabelled, [first]).classes == {}

@@ -19,22 +19,28 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from typer.testing import CliRunner
 
+from fluffle.aggregator.task_headers import task_headers
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.commands.app import app
 from fluffle.plugins.code_files import code_sha256
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError
 from fluffle.schemas.run_task import RunTask
+from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal, Study, site_settings
+from fluffle.schemas.tables.secure import SecurePlan
 from fluffle.sites.proposals import study_of
 from fluffle.sites.review import review
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.inputs import INPUTS, Decided, own_plan
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.run_record import fingerprint, run_record
 from fluffle.worker.site.service import ResidentService
 from fluffle.worker.site.studies import KeptStudy, Studies
+from fluffle.worker.site.study_imports import StudyImports
 from fluffle.worker.site.task_choice import TaskChoice
+from fluffle.worker.site.usage import Usage
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.same_task import OtherTask
 from tests.integration.processes import wait_until
@@ -94,8 +100,13 @@ def tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TaskChoic
     Path("site/site.toml").write_text('name = "lab-1"\nbroker = "amqp://localhost"\n')
     Path("site/policy.toml").touch()
     registry.use()
-    yield TaskChoice(SitePolicy(), Studies(Path("site")), stay=True)
-    registry.forget()
+    choice = TaskChoice(SitePolicy, Studies(Path("site")), stay=True)
+    finders = [*sys.meta_path]
+    yield choice
+    choice.forget()
+    for left in [one for one in sys.meta_path if one not in finders]:
+        if isinstance(left, StudyImports):
+            left.close()
     registry.use()
 
 
@@ -137,7 +148,7 @@ def test_an_approval_is_for_these_bytes_and_settings_alone(tasks: TaskChoice) ->
         tasks.choose(run_of(study).in_run(RunTask("of-0.2.0")))
     assert not Path("has-run").exists()
     tasks.choose(run_of(study, aggregation={"deadline_s": 5.0}))  # the site never sees this key
-    with pytest.raises(OtherTask, match=r"differs from the study first .* in training.epochs, upd"):
+    with pytest.raises(OtherTask, match=r"differs from the study first .* in training.epochs\."):
         tasks.choose(run_of(study, training={"epochs": 9}, update=[{"kind": "clip", "norm": 9.0}]))
 
 
@@ -203,7 +214,7 @@ def test_files_that_were_changed_at_the_site_do_not_run(tasks: TaskChoice) -> No
 def test_a_decision_also_holds_against_the_sites_own_copy(tasks: TaskChoice) -> None:
     study = proposed()
     registry.use("centre/means.py:Means")
-    tasks = TaskChoice(SitePolicy(), Studies(Path("site")), stay=True)
+    tasks = TaskChoice(SitePolicy, Studies(Path("site")), stay=True)
     assert tasks.choose(run_of(study))
     says("site", "reject", "site", study.sha256)
     with pytest.raises(OtherTask, match="the site has rejected the study first"):
@@ -266,7 +277,9 @@ def test_the_policys_list_of_tasks_holds_for_studies_and_for_edited_files(
     assert "the policy does not list the hash" in said
     Path("site/means.py").write_text(TASK)
     registry.use("site/means.py:Means")
-    tasks = TaskChoice(SitePolicy.read(Path("site/policy.toml")), Studies(Path("site")), stay=True)
+    tasks = TaskChoice(
+        partial(SitePolicy.read, Path("site/policy.toml")), Studies(Path("site")), stay=True
+    )
     Path("site/means.py").write_text(f"{TASK}\nopen('has-run', 'w').close()\n")
     with pytest.raises(UserError, match="the policy does not list the hash"):
         tasks.choose(run_of(study).in_run(RunTask("of-0.2.0")))
@@ -325,10 +338,15 @@ def test_a_proposal_with_such_files_is_none(files: dict[str, str]) -> None:
     assert received(files) is None
 
 
+def shown(study: Study) -> list[str]:
+    kept = KeptStudy(study.sha256, study, 0.0, None)
+    return [*review(kept, "lab-1", "fluffle", SitePolicy(), Usage()).lines()]
+
+
 def test_code_cannot_hide_from_its_reader() -> None:
     proposal = received({"t.py": "# note\rimport os\x1b[2K\u202e"})
     assert proposal is not None
-    lines = list(review(KeptStudy(proposal.study.sha256, proposal.study, 0.0, None)))
+    lines = shown(proposal.study)
     assert lines[-1] == r"    2  import os\x1b[2K\u202e"
 
 
@@ -346,7 +364,7 @@ def test_any_proposal_is_refused_or_stays_in_its_folder_and_prints_safely(
     study = proposal.study
     assert all((Path("/in") / name).resolve().is_relative_to("/in") for name in study.files)
     assert Study.model_validate_json(study.model_dump_json()).sha256 == study.sha256
-    lines = review(KeptStudy(study.sha256, study, 0.0, None))
+    lines = shown(study)
     assert all(line.replace("\t", "").isprintable() for line in lines)
 
 
@@ -382,3 +400,61 @@ def test_the_record_of_a_run_counts_the_examples_that_were_read(tasks: TaskChoic
         assert record["task_sha256"] == code_sha256(study.code)
         counts.append(record["examples"]["dataset()"]["count"])
     assert counts == [3, 2]
+
+
+CLIP, NOISE = {"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 1.0}
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_covered"),
+    [
+        ([CLIP | {"norm": 0.5}, NOISE | {"std": 2.0}], True),
+        ([CLIP, CLIP, NOISE, NOISE], True),
+        ([CLIP | {"norm": 2.0}, NOISE], False),
+        ([CLIP, NOISE | {"std": 0.5}], False),
+        ([NOISE, CLIP], False),
+        ([CLIP, NOISE, {"kind": "quantise", "bits": 8}], False),
+        (None, False),
+    ],
+)
+def test_only_more_protection_needs_no_new_approval(
+    tasks: TaskChoice, steps: Any, is_covered: bool
+) -> None:
+    proposed()
+    study = study_of(experiment(update=[CLIP, NOISE]), Path("centre"), "To find means.")
+    assert study.other_settings(run_of(study, update=steps)) == ([] if is_covered else ["update"])
+
+
+def test_an_installed_package_does_not_hide_a_file_of_a_study(tasks: TaskChoice) -> None:
+    import yaml
+
+    Path("centre/means.py").write_text(f"{TASK}\nimport yaml\nMeans.word = yaml.WORD\n")
+    Path("centre/yaml.py").write_text("WORD = 'own'\n")
+    study = study_of(experiment(), Path("centre"), "To find means.")
+    Studies(Path("site")).keep(study)
+    approve(study)
+    plan = run_of(study).in_run(
+        RunTask.of("run", task_headers("run", experiment(), Path("centre")))
+    )
+    tasks.choose(plan)
+    assert registry.load_task(tasks.own_plan(plan)).word == "own"
+    tasks.forget()
+    assert sys.modules["yaml"] is yaml
+
+
+def test_every_key_that_reaches_a_site_has_a_class() -> None:
+    kinds = {"plan": Plan, "secure": SecurePlan, GlobalModel.type: GlobalModel}
+    kinds |= {Proposal.kind: Proposal, StatisticsRequest.kind: StatisticsRequest}
+    keys = {f"{place}.{key}" for place, kind in kinds.items() for key in kind.model_fields}
+    keys -= {"plan.secure", "global-model.plan", "statistics-request.plan"}  # listed key by key
+    assert keys == {name for name in INPUTS if not name.startswith("header.")}
+
+
+def test_the_site_replaces_what_is_its_own_choice() -> None:
+    tables = {"evaluation": {"examples": 13}, "devices": {"dropout": 0.5}}
+    theirs = Plan.of(experiment(**tables), "delta")
+    theirs = theirs.model_copy(update={"seed": 7, "pause_s": (1.0, 1.0), "stops_beyond": 1})
+    own, usual = own_plan(theirs, 42, False), Plan.of(experiment(), "delta")
+    for name in (name for name, decided in INPUTS.items() if decided is Decided.BY_SITE):
+        key = name.removeprefix("plan.").replace("seed", "task_seed")
+        assert getattr(theirs, key) != getattr(usual, key) == getattr(own, key)

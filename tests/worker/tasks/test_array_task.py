@@ -117,7 +117,8 @@ def test_a_site_trains_its_own_arrays_and_says_what_they_are_worth(
     # And the site has said what the model was worth here: at (0, 0), and one step on
     assert "loss on 2 held-out examples: global model 15.5000, local model 4.6250" in " ".join(said)
     assert any(
-        line.startswith("contributed to run run: 3 updates, trained on 6 exam") for line in said
+        line.startswith("contributed to run run: 3 of 3 updates counted; trained on 6")
+        for line in said
     )
 
 
@@ -128,7 +129,8 @@ def test_a_site_whose_task_measures_neither_accuracy_nor_loss_contributes(
     finished(site)
     assert any(line.startswith("version 0: trained on 2 examples; ") for line in said)
     assert any(
-        line.startswith("contributed to run run: 3 updates, trained on 6 exam") for line in said
+        line.startswith("contributed to run run: 3 of 3 updates counted; trained on 6")
+        for line in said
     )
 
 

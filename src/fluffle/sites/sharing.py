@@ -1,0 +1,47 @@
+"""Says in sentences what a policy lets leave a site."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from fluffle.worker.site.policy import Leaving, SitePolicy
+
+
+def what_leaves(policy: SitePolicy) -> Iterator[str]:
+    """Yields a line for each kind of message, and for each limit."""
+    yield f"updates: {_names(policy.tensors, 'weights')}, the exact number of examples, and times"
+    if policy.steps.clip_norm is not None:
+        yield f"  only if clipped to a norm of {policy.steps.clip_norm:g} or less"
+    if policy.steps.noise_std is not None:
+        yield f"  only with noise of deviation {policy.steps.noise_std:g} or more"
+    if policy.privacy is not None:
+        yield f"  until epsilon reaches {policy.privacy.epsilon:g} in a federation"
+    if policy.helper is not None:
+        yield f"  only masked for the helper {policy.helper.key}"
+    trained = policy.metrics or Leaving(may_leave=() if policy.privacy else ("*",))
+    yield f"results of a training: {_names(trained, 'metrics')}"
+    if held_out := policy.evaluation:
+        least = f"of {held_out.min_examples} or more examples"
+        yield f"results on held-out examples: {_names(held_out, 'metrics')}, {least}"
+    else:
+        yield "results on held-out examples: none"
+    numbers = policy.numbers
+    yield (
+        f"  at most {numbers.per_message} metrics at a time, with {numbers.digits} digits, up to "
+        f"{numbers.largest:g}"
+    )
+    if told := policy.statistics:
+        yield f"statistics: counts, means and deviations of {_names(told, 'columns')}"
+        yield f"  with noise of {told.noise:g} examples; no count below {told.min_count}"
+    else:
+        yield "statistics: none"
+    if policy.hours is not None:
+        yield f"hours: only {policy.hours.open}"
+    for key, limit in policy.traffic.model_dump(exclude_none=True).items():
+        yield f"traffic: at most {limit:,} {key.replace('_', ' ')}"
+
+
+def _names(allowed: Leaving, noun: str) -> str:
+    if "*" in allowed.may_leave:
+        return f"all {noun}"
+    return f"the {noun} {', '.join(allowed.may_leave)}" if allowed.may_leave else f"no {noun}"

@@ -1,0 +1,63 @@
+"""Everything that reaches a site from the organiser, and who decides about its effect.
+
+A test fails if a message, a plan or a letter has a key or a header that is missing here.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from enum import Enum, auto
+
+from fluffle.schemas import Plan
+from fluffle.schemas.experiment import EvaluationTable
+
+
+class Decided(Enum):
+    """Who decides what an input does to the things that leave a site."""
+
+    #: A study runs only with the approved value, or with one that protects more.
+    BY_APPROVAL = auto()
+    #: The site uses its own value.
+    BY_SITE = auto()
+    #: The organiser chooses it, within the policy and the approved amount of use.
+    WITHIN_LIMITS = auto()
+    #: It changes no value that the site computes.
+    NO_EFFECT = auto()
+
+
+#: By PLACE.KEY. A table stands for all its keys.
+INPUTS = {
+    name: decided
+    for decided, names in {
+        Decided.BY_APPROVAL: """
+            plan.task plan.partition plan.training plan.weights plan.update
+            secure.helper_key secure.min_clients secure.max_weight secure.signed
+            header.experiment header.task_sha256 header.study_sha256 header.promise
+            proposal.study proposal.trainings statistics-request.task
+        """,
+        # The run's seed still makes frozen and personal layers, like weights that it could send.
+        Decided.BY_SITE: "plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond",
+        Decided.WITHIN_LIMITS: """
+            global-model.tensors global-model.version global-model.attempt global-model.final
+            global-model.run header.run_id header.run_started header.epoch header.version
+            header.attempt header.takes_site_metrics
+            plan.sends plan.asks plan.extras secure.max_value secure.scale
+        """,
+        Decided.NO_EFFECT: """
+            plan.residents plan.identity global-model.updates header.max_staleness header.verdicts
+            proposal.sites proposal.sent_at
+            statistics-request.request_id statistics-request.waits_until
+        """,
+    }.items()
+    for name in names.split()
+}
+
+
+def own_plan(plan: Plan, task_seed: int, is_study: bool) -> Plan:
+    """Returns the plan with which a site computes: its own choices replace the organiser's.
+
+    is_study: whether the site loads approved files, which need no further comparison with the run.
+    """
+    own = {"evaluation": EvaluationTable(), "devices": None, "stops_beyond": None}
+    plan = plan.model_copy(update={**own, "pause_s": (0.0, 0.0)}).with_task_seed(task_seed)
+    return plan.in_run(replace(plan.run, sha256=None)) if is_study and plan.run else plan
