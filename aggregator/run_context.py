@@ -13,7 +13,7 @@ from pathlib import Path
 from fluffle.broker.tracing import OFF, Tracing
 from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Experiment, Tensors
-from fluffle.schemas.provenance import DataDescription
+from fluffle.schemas.provenance import DataDescription, Trial
 
 
 @dataclass(frozen=True)
@@ -32,6 +32,8 @@ class RunContext:
     data: Path | None = None
     #: What the task's data are like. Empty if this process does not read them.
     description: DataDescription = field(default_factory=DataDescription)
+    #: What the task does on a trial batch. None if this process has made no trial.
+    trial: Trial | None = None
     #: The layers of the task's Keras model, as JSON. The run folder stores them.
     architecture: str | None = None
     #: Whether the run may continue although its code or its data have changed.

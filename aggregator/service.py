@@ -26,10 +26,11 @@ from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.selections.registry import make_selection
 from fluffle.aggregator.strategies.base import asks_of
-from fluffle.aggregator.strategies.registry import make_strategy, protected
+from fluffle.aggregator.strategies.registry import make_strategy, protected, users_own
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
 from fluffle.schemas.messages import order
+from fluffle.schemas.stored import began_earlier
 from fluffle.schemas.tables.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)
@@ -302,7 +303,9 @@ class AggregatorService:
         )
         checkpoint = ledger.load()
         self._port.purge_assignments()
-        strategy = make_strategy(experiment, self._run.code)
+        strategy = make_strategy(experiment, self._run.code, began_earlier(ledger.meta))
+        if (own := users_own(strategy)) is not None:
+            own.tell_use()
         strategy = protected(strategy, experiment, *noise_of(ledger.meta))
         if Plan.of(experiment, strategy.sends, asks_of(strategy)).keeps_state:
             checkpoint.states = ledger.client_states()

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from fluffle.plugins.task_code import file_name, is_in_file, task_sha256
+from fluffle.plugins.task_code import file_name, is_in_file, plain_task_sha256, task_sha256
 from fluffle.schemas import Event, Experiment
 from fluffle.schemas.run_task import CHECKS_TASK, RunTask
 from fluffle.schemas.studies import privacy_promises
@@ -30,7 +30,8 @@ def task_headers(run_id: str, experiment: Experiment, code: Path) -> dict[str, i
             file_name(name),
             code.resolve(),
         )
-    run = RunTask(run_id, experiment.experiment.name, sha256)
+    plain = plain_task_sha256(name, code)
+    run = RunTask(run_id, experiment.experiment.name, sha256, plain_sha256=plain)
     if experiment.residents:
         promises = tuple(privacy_promises(experiment).items())
         run = replace(run, study_sha256=task_sha256(name, code, own_first=True), promises=promises)

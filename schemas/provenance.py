@@ -5,6 +5,7 @@ These types are stored in a run's folder, and never sent. They contain no exampl
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -78,6 +79,27 @@ class DataDescription(BaseModel, frozen=True):
         return None
 
 
+class Trial(BaseModel, frozen=True):
+    """What a task does on one batch, with fixed weights and random numbers."""
+
+    #: The framework and the device. Others draw other random numbers.
+    made_with: str
+    #: The number of the model's values.
+    weights: int
+    loss: float
+    #: By which share the loss may differ on another processor.
+    tolerance: float
+
+    def change_to(self, now: Trial) -> str | None:
+        """Returns the difference as a part of a sentence; None if none is known."""
+        if self.weights != now.weights:
+            return f"its model has {now.weights:,} values instead of {self.weights:,}"
+        is_close = math.isclose(self.loss, now.loss, rel_tol=self.tolerance, abs_tol=1e-6)
+        if is_close or self.made_with != now.made_with:
+            return None
+        return f"its loss on a trial batch is {now.loss:.6g} instead of {self.loss:.6g}"
+
+
 class Stage(BaseModel, frozen=True):
     """The code and the data with which a run has made its versions. A run gets a further stage if
     the user accepts a change.
@@ -92,6 +114,12 @@ class Stage(BaseModel, frozen=True):
     code: dict[str, str] = {}
     code_sha256: str | None = None
     data: DataDescription = DataDescription()
+    #: None if the release or the engine has made no trial.
+    trial: Trial | None = None
+
+    def other_trial(self, now: Trial | None) -> str | None:
+        """As ``Trial.change_to``."""
+        return self.trial.change_to(now) if self.trial and now else None
 
 
 def _change_of_names(what: str, before: Sequence[str], after: Sequence[str]) -> str:

@@ -13,6 +13,7 @@ from fluffle.schemas.protection import promise_headers, promises_in
 _EXPERIMENT = "experiment"
 _SHA256 = "task_sha256"
 _STUDY_SHA256 = "study_sha256"
+_PLAIN = "plain_task_sha256"
 #: A header of a site's event "joined". Sites of earlier releases check no task, and lack it.
 CHECKS_TASK = "checks_task"
 
@@ -31,6 +32,8 @@ class RunTask:
     study_sha256: str = ""
     #: What the aggregator says about its ``[privacy]`` (``schemas.protection``).
     promises: tuple[tuple[str, str], ...] = ()
+    #: The same without comments and line ends (``plugins.plain_code``). "": it is not known.
+    plain_sha256: str = ""
 
     def headers(self) -> dict[str, int | str]:
         """Returns the headers from which ``of`` makes this object."""
@@ -39,6 +42,8 @@ class RunTask:
         headers: dict[str, int | str] = {_EXPERIMENT: self.experiment, _SHA256: self.sha256}
         if self.study_sha256 not in ("", self.sha256):
             headers[_STUDY_SHA256] = self.study_sha256
+        if self.plain_sha256:
+            headers[_PLAIN] = self.plain_sha256
         return headers | promise_headers(dict(self.promises))
 
     @classmethod
@@ -48,5 +53,7 @@ class RunTask:
         sha256 = str(headers.get(_SHA256))
         if re.fullmatch(r"[\w.-]{1,64}", experiment) and re.fullmatch("([0-9a-f]{64})?", sha256):
             of_study = str(headers.get(_STUDY_SHA256, ""))
-            return cls(run_id, experiment, sha256, of_study, tuple(promises_in(headers).items()))
+            promises = tuple(promises_in(headers).items())
+            plain = str(headers.get(_PLAIN, ""))
+            return cls(run_id, experiment, sha256, of_study, promises, plain)
         return cls(run_id)

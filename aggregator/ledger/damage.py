@@ -17,8 +17,15 @@ from typing import TypeVar
 
 from pydantic import ValidationError
 
-from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader, UnknownExperiment
+from fluffle.aggregator.ledger.reader import (
+    LEDGER,
+    DamagedLedger,
+    LedgerReader,
+    NoRun,
+    UnknownExperiment,
+)
 from fluffle.aggregator.ledger.schema import migrate
+from fluffle.aggregator.ledger.wal import examine_log
 from fluffle.base.errors import describe
 from fluffle.schemas import DecodeError, Experiment, UserError
 
@@ -83,6 +90,21 @@ def blamed(folder: Path) -> Iterator[None]:
         if what := _is_to_blame(error) or _damage_in(folder):
             raise DamagedLedger(folder / LEDGER, what) from error
         raise
+
+
+def is_torn(folder: Path) -> bool:
+    """Returns whether the ledger is as a loss of power may leave it: empty, cut off or zeroed."""
+    try:
+        if examine_log(folder / LEDGER).damage is not None:
+            return True
+        with closing(LedgerReader(folder)) as ledger:
+            return ledger.query("PRAGMA quick_check") != [("ok",)]
+    except (NoRun, DamagedLedger):
+        return True
+    except UserError as error:
+        return isinstance(error.__cause__, sqlite3.DatabaseError)
+    except OSError:  # opening the ledger reports it
+        return False
 
 
 def of_each(folders: Iterable[Path], read: Callable[[Path], T]) -> list[T]:

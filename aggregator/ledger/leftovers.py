@@ -54,6 +54,11 @@ def refuse_newer(folder: Path, version: int, epoch: int) -> None:
             )
 
 
+def newest_model(folder: Path) -> int:
+    """Returns the newest version that has a weights file; -1 if there is none."""
+    return max((version for _, version, _ in _models(folder)), default=-1)
+
+
 def newer_models(folder: Path, version: int, epoch: int) -> list[Path]:
     """Returns the weights files that are newer than the ledger's last version and epoch."""
     return [path for path, v, e in _models(folder) if v > version or e > epoch]

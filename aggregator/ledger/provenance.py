@@ -24,6 +24,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base.durable import make_folders, replace_file
 from fluffle.base.errors import printable
 from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of, hashes_of
+from fluffle.plugins.plain_code import plain
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.provenance import FIRST_RELEASE, SECOND_RELEASE, DataDescription, Stage
@@ -108,13 +109,26 @@ def changed_file(stage: Stage, files: CodeFiles) -> str | None:
     return None
 
 
+def _as_stored(files: CodeFiles, folder: Path) -> CodeFiles:
+    """Returns the files, but the run's copy of each that differs only in comments or line ends."""
+    found = dict(files)
+    for name, content in files.items():
+        # Earlier releases stored a file without its folder.
+        for copy in (folder / CODE / PurePosixPath(name).name, folder / CODE / name):
+            with suppress(OSError):
+                stored = copy.read_bytes()
+                if stored == content or plain(stored) == plain(content):
+                    found[name] = stored
+    return found
+
+
 def code_change(
     folder: Path, meta: dict[str, str], experiment: Experiment, code: Path
 ) -> str | None:
     """If a user's file differs from the run's copy, returns a text that says so, and how to undo
     the change. code: the folder of the user's files.
     """
-    files = files_of(named_classes(experiment), code)
+    files = _as_stored(files_of(named_classes(experiment), code), folder)
     for stage in stages_of(folder, meta)[-1:]:
         if name := changed_file(stage, files):
             return (
@@ -137,6 +151,11 @@ def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool
                 f"The data were changed after the run in {run.folder} had started: "
                 f"{printable(difference, 500)}. Restore the data"
             )
+        if change is None and (difference := stage.other_trial(run.trial)):
+            change = (
+                f"The task was changed after the run in {run.folder} had started: {difference}. "
+                "Restore the constants and variables that its functions read"
+            )
     if change is not None and version > 0 and not run.accept_changes:
         raise UserError(
             f"{change}, or choose another --out. To continue with the change, add {ACCEPT}."
@@ -149,7 +168,7 @@ def write_provenance(run: RunContext, stages: list[Stage], version: int) -> None
 
     stages: those that the run had before this start. version: its newest version. Raises: OSError.
     """
-    files = files_of(named_classes(run.experiment), run.code)
+    files = _as_stored(files_of(named_classes(run.experiment), run.code), run.folder)
     description = run.description
     if stages and not (description.files or description.parts):
         description = stages[-1].data  # an aggregator alone does not see the data
@@ -159,6 +178,7 @@ def write_provenance(run: RunContext, stages: list[Stage], version: int) -> None
         code=hashes_of(files),
         code_sha256=code_sha256(files),
         data=description,
+        trial=run.trial,
     )
     stages = _followed_by(stages, stage, files, version) if stages else [stage]
     durable = run.clock == "real"
@@ -177,7 +197,11 @@ def _followed_by(stages: list[Stage], stage: Stage, files: CodeFiles, version: i
     stage continues.
     """
     last = stages[-1]
-    if changed_file(last, files) or last.data.change_to(stage.data):
+    if (
+        changed_file(last, files)
+        or last.data.change_to(stage.data)
+        or last.other_trial(stage.trial)
+    ):
         if version <= 0:
             return [stage]
         _log.warning("From version %d on, the run uses other code or data.", version + 1)
@@ -199,7 +223,7 @@ def _followed_by(stages: list[Stage], stage: Stage, files: CodeFiles, version: i
                 FIRST_RELEASE,
             )
         return [*stages, stage]
-    kept: dict[str, Any] = {"since_version": last.since_version}
+    kept: dict[str, Any] = {"since_version": last.since_version, "trial": stage.trial or last.trial}
     if stage.code.keys() < last.code.keys():  # this machine does not have all files
         kept |= last.model_dump(include={"code_folder", "code", "code_sha256"})
     return [*stages[:-1], stage.model_copy(update=kept)]

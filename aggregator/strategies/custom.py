@@ -7,11 +7,12 @@ returns a wrong result, the run ends with one line for the strategy's author.
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 from collections.abc import Iterator, Mapping
 from numbers import Integral, Real
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal, cast, get_args
 
 import numpy as np
 from pydantic import ValidationError
@@ -24,7 +25,7 @@ from fluffle.aggregator.strategies.base import (
     Strategy,
     model_of,
 )
-from fluffle.aggregator.strategies.extras import Order, methods_of
+from fluffle.aggregator.strategies.extras import METHODS, Order, methods_of
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import STRATEGY, blamed, guarded
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
@@ -32,8 +33,13 @@ from fluffle.schemas.consistency import check_consistent
 from fluffle.schemas.extras import checked_extras
 from fluffle.schemas.messages import MAX_WORK
 from fluffle.schemas.tables.aggregation import AggregationTable, CustomParameters
+from fluffle.schemas.tables.algorithms import Asks
 from fluffle.schemas.tensors import DTYPES, NAME, Array, misfit, not_finite, spec
 
+_log = logging.getLogger(__name__)
+
+#: Before 0.3.0, Fluffle called only these optional methods, and only if the strategy had ``asks``.
+_OF_ASKING = ("broadcast", "wants")
 #: Properties of an experiment that a strategy's table may decide, with their keys.
 _DERIVED = {
     "quorum": "aggregation.quorum",
@@ -42,9 +48,9 @@ _DERIVED = {
 }
 
 
-def custom_strategy(experiment: Experiment, folder: Path) -> Strategy:
+def custom_strategy(experiment: Experiment, folder: Path, is_earlier: bool = False) -> Strategy:
     """Returns the user's strategy that the experiment names. The strategy comes from an installed
-    package, or from ``FILE.py:Class`` in the folder.
+    package, or from ``FILE.py:Class`` in the folder. is_earlier: as for ``CustomStrategy``.
 
     Raises: UserError.
     """
@@ -54,7 +60,7 @@ def custom_strategy(experiment: Experiment, folder: Path) -> Strategy:
     if not inspect.isclass(made):
         raise UserError(f"The strategy {table.strategy} is not a class.")
     if issubclass(made, Parameters):
-        return CustomStrategy(_made_by(made, table, experiment))
+        return CustomStrategy(_made_by(made, table, experiment), is_earlier)
     called = f"{made.__name__} in {user_code.file_of(made).name}"
     missing = [verb for verb in ("init", "accept", "step") if not _defines(made, verb)]
     if missing:
@@ -65,7 +71,7 @@ def custom_strategy(experiment: Experiment, folder: Path) -> Strategy:
     strategy = cast(Strategy, blamed(problem, made, lambda: made(**table.parameters or {})))
     if getattr(strategy, "sends", None) not in ("delta", "weights"):
         raise UserError(f"{called} must set sends = 'delta' or sends = 'weights'.")
-    return CustomStrategy(strategy)
+    return CustomStrategy(strategy, is_earlier)
 
 
 def _made_by(kind: type[Parameters], table: CustomParameters, experiment: Experiment) -> Strategy:
@@ -96,23 +102,40 @@ class CustomStrategy:
     if the user's strategy has it.
     """
 
-    def __init__(self, strategy: Strategy) -> None:
+    def __init__(self, strategy: Strategy, is_earlier: bool = False) -> None:
+        """is_earlier: whether a release before 0.3.0 began the run, whose rules then apply."""
         self.strategy = strategy
         self._file = user_code.file_of(type(strategy)).name
         if isinstance(strategy, Evaluating):
             self.on_evaluation = self._on_evaluation
-        if hasattr(strategy, "asks"):
-            self.asks = strategy.asks
+        asks = getattr(strategy, "asks", None)
         methods = methods_of(strategy)
+        is_asking = isinstance(asks, str) and asks in get_args(Asks)
+        if is_earlier:
+            is_asking = is_asking and set(_OF_ASKING) <= set(methods)
+            methods = list(_OF_ASKING) if is_asking else []
+        if is_asking:
+            self.asks = asks
         for name in methods:
             setattr(self, name, getattr(self, f"_{name}"))
         self._evaluates_another = "evaluated_model" in methods
         self._with_now = [
             verb
             for verb in ("accept", "step")
-            if "now" in inspect.signature(getattr(strategy, verb)).parameters
+            if not is_earlier and "now" in inspect.signature(getattr(strategy, verb)).parameters
         ]
         self.reads_clock = bool(self._with_now)
+        self._used = [*methods, *(["asks"] if is_asking else [])]
+
+    def tell_use(self) -> None:
+        """Log which optional members Fluffle uses, because a user's own may have these names."""
+        name = f"{type(self.strategy).__name__} in {self._file}"
+        used = [*self._used, *(f"the argument now of {verb}" for verb in self._with_now)]
+        present = [one for one in (*METHODS, "asks") if getattr(self.strategy, one, None)]
+        if used:
+            _log.info(f"Of {name}, Fluffle also uses: {', '.join(used)} (docs/own-method.md).")
+        if own := [one for one in present if one not in used]:
+            _log.info(f"Of {name}, Fluffle does not use: {', '.join(own)} (docs/own-method.md).")
 
     @property
     def sends(self) -> Literal["delta", "weights"]:

@@ -14,6 +14,7 @@ These methods only read the state. So a version still depends on nothing but the
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,7 +30,9 @@ from fluffle.schemas.tables.steps import UpdateStep
 from fluffle.schemas.tensors import Spec, spec
 from fluffle.schemas.transforms.base import is_trainable
 
-METHODS = ("broadcast", "for_client", "wants", "evaluated_model", "due_at")
+#: The optional methods, each with its number of arguments. The list is closed: a user's class may
+#: have any other name already, so a further method must be something that the user opts into.
+METHODS = {"broadcast": 1, "for_client": 2, "wants": 1, "evaluated_model": 1, "due_at": 1}
 
 
 @dataclass(frozen=True)
@@ -47,8 +50,20 @@ class Order:
 
 
 def methods_of(strategy: object) -> list[str]:
-    """Returns the names in ``METHODS`` that this strategy defines."""
-    return [name for name in METHODS if callable(getattr(strategy, name, None))]
+    """Returns the names in ``METHODS`` that this strategy defines. A method that cannot take the
+    arguments is the user's own helper.
+    """
+    return [name for name, count in METHODS.items() if _takes(getattr(strategy, name, None), count)]
+
+
+def _takes(method: Any, count: int) -> bool:
+    try:
+        inspect.signature(method).bind(*range(count))
+    except TypeError:
+        return False
+    except ValueError:  # a compiled function may have no signature
+        pass
+    return True
 
 
 def needs_new_workers(strategy: Strategy) -> bool:

@@ -5,6 +5,7 @@ wrappers to the strategy.
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from fluffle.aggregator.mechanisms.noise import NoiseSource
 from fluffle.aggregator.strategies.base import Parameters, Strategy, listener_of
@@ -18,21 +19,25 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.aggregation import CustomParameters
 
 
-def make_strategy(experiment: Experiment, code: Path | None = None) -> Strategy:
+def make_strategy(
+    experiment: Experiment, code: Path | None = None, is_earlier: bool = False
+) -> Strategy:
     """Returns the strategy that the experiment's table ``[aggregation]`` describes. With
     ``[secure_aggregation]``, the strategy can add masked updates.
 
-    code: the folder of users' files. Default: the current folder. Raises: UserError if the strategy
-    cannot be loaded, or does not work with the rest of the experiment.
+    code: the folder of users' files. Default: the current folder.
+    is_earlier: whether a release before 0.3.0 began the run.
+    Raises: UserError if the strategy cannot be loaded, or does not work with the rest of the
+    experiment.
     """
     table = experiment.aggregation
     if isinstance(table, CustomParameters):
-        strategy = custom_strategy(experiment, code or Path())
+        strategy = custom_strategy(experiment, code or Path(), is_earlier)
     else:
         assert isinstance(table, Parameters)
         strategy = table.make(experiment)
         if methods_of(strategy) and not is_built_in(experiment):
-            strategy = CustomStrategy(strategy)
+            strategy = CustomStrategy(strategy, is_earlier)
     check_fits(strategy, experiment)
     if table.plateau_patience is not None:
         strategy = Plateau(strategy, table.plateau_patience, table.plateau_factor)
@@ -47,6 +52,13 @@ def make_strategy(experiment: Experiment, code: Path | None = None) -> Strategy:
             "another aggregation.strategy, such as fedbuff."
         )
     return Masked.around(strategy, experiment)
+
+
+def users_own(strategy: Any) -> CustomStrategy | None:
+    """Returns the user's strategy within these wrappers; None if the strategy is built in."""
+    while strategy is not None and not isinstance(strategy, CustomStrategy):
+        strategy = getattr(strategy, "inner", None)
+    return strategy
 
 
 def protected(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fluffle.aggregator.ledger.archive import UPDATES
+from fluffle.aggregator.ledger.leftovers import newest_model
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.schemas import Experiment, UserError, tensors_sha256
@@ -16,8 +17,16 @@ from fluffle.schemas import Experiment, UserError, tensors_sha256
 
 def weights_are_there(ledger: LedgerReader, experiment: Experiment) -> Iterator[str]:
     """Check that the weights of the best version and of the last versions exist, are undamaged,
-    and have the recorded hashes.
+    and have the recorded hashes, and that the ledger has not lost versions whose weights exist.
     """
+    newest = newest_model(ledger.folder)
+    latest = ledger.latest_version()
+    # An aggregator writes the weights of a version before it records the version.
+    if newest > latest + 1 and not ledger.has_moved_on():
+        yield (
+            f"the ledger has lost its newest records: it has {max(latest, 0)} versions, but there "
+            f"are weights of version {newest}"
+        )
     columns = "SELECT version, file, weights_sha256 FROM versions"
     keep = experiment.aggregation.keep_versions
     rows = ledger.query(f"{columns} ORDER BY version DESC LIMIT ?", keep)

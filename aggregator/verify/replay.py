@@ -36,6 +36,7 @@ from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.base.sizes import human_bytes
 from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, Tensors, UserError, decode
+from fluffle.schemas.stored import began_earlier
 from fluffle.schemas.tensors import Array, spec, tensors_sha256
 
 #: The largest allowed difference on another machine, relative to the tensor's largest value.
@@ -108,7 +109,7 @@ def replay(ledger: LedgerReader) -> ReplayResult:
     code = ledger.folder / CODE
     try:
         with imported_from(code.absolute(), files_of([experiment.aggregation.strategy], code)):
-            strategy = make_strategy(experiment, code)
+            strategy = make_strategy(experiment, code, began_earlier(ledger.meta))
             strategy = protected(strategy, experiment, *noise_of(ledger.meta, again=True))
             _replay(ledger, experiment, strategy, done)
     except Wrong as wrong:

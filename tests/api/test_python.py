@@ -194,7 +194,7 @@ def test_a_run_goes_on_with_no_other_code_than_it_began_with(
     how = {key: made, "clock": clock, "devices": None, "out": "a", "progress": False}
     fl.run(toy, versions=3, **how)
     # When it shall go on, or only be shown, and the file was changed since
-    toy.with_name(file).write_text(f"{code}\n# better")
+    toy.with_name(file).write_text(f"{code}\nBETTER = True")
     for versions in (3, 5):
         # Then it is refused, with the way back
         with pytest.raises(fl.UserError, match=f"{file} was changed after .* a/code/{file}, or"):

@@ -8,6 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+import fluffle as fl
 from tests.simulation.stopping import experiment, record, start
 
 TASK = """
@@ -44,3 +45,19 @@ def test_scaffold_continues(tmp_path: Path) -> None:
     whole = record(tmp_path / "whole")
     assert (stops >= 4, len({sha256 for _, _, sha256, _ in whole[0]})) == (True, 6)
     assert record(tmp_path / "parts") == whole
+
+
+def test_a_changed_closure_is_noticed_but_other_first_weights_are_not(tmp_path: Path) -> None:
+    import torch
+
+    x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+    data = x, (x[:, 0] > 0).long()
+
+    def script(factor: float, versions: int) -> None:
+        task = fl.torch_task(torch.nn.Linear(4, 2), data, data, augment=lambda x: factor * x)
+        fl.run(task=task, clients=4, versions=versions, clock="virtual", slots=1, out=tmp_path)
+
+    script(1.0, versions=2)
+    script(1.0, versions=3)
+    with pytest.raises(fl.UserError, match="its loss on a trial batch is"):
+        script(2.0, versions=3)

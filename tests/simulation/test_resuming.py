@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
@@ -17,6 +18,8 @@ import pytest
 
 import fluffle as fl
 from fluffle.aggregator.ledger.leftovers import RECORDED
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.verify import verify
 from fluffle.base.toml_text import to_toml
 from fluffle.simulation.checkpoints import CHECKPOINT
 from fluffle.simulation.schedule import EVERY
@@ -117,6 +120,14 @@ def flip(pattern: str) -> Callable[[Path], None]:
     return flipping
 
 
+def without_a_state(place: Path) -> None:
+    with ZipFile(place / "state.zip") as archive:
+        entries = {name: archive.read(name) for name in archive.namelist() if name != "clients/1"}
+    with ZipFile(place / "state.zip", "w") as archive:
+        for name, content in entries.items():
+            archive.writestr(name, content)
+
+
 def of_a_later_release(place: Path) -> None:
     with ZipFile(place / "state.zip") as archive:
         about = json.loads(archive.read("about.json"))
@@ -130,6 +141,7 @@ def of_a_later_release(place: Path) -> None:
     [
         (shutil.rmtree, {}, "it has no checkpoint"),
         (flip("state.zip"), {}, "its checkpoint is damaged"),
+        (without_a_state, {}, "its checkpoint is damaged"),
         (flip("ledger.sqlite"), {}, "its checkpoint is damaged"),
         (flip("weights/*"), {}, "its checkpoint is damaged"),
         (lambda place: os.truncate("parts/events.jsonl", 9), {}, "its checkpoint is damaged"),
@@ -310,3 +322,30 @@ def test_a_selection_may_return_numpys_strings(here: Path) -> None:
     given = experiment(participation=cohorts | {"selection": "drawn.py:Drawn"})
     assert start(given, here / "parts", events=20).run() == "stopped"
     assert start(given, here / "parts").earlier_s > 0
+
+
+@pytest.mark.parametrize("share", [0, 0.001, 0.5, 0.9])
+def test_a_ledger_that_was_cut_off_is_replaced(here: Path, share: float) -> None:
+    parts = run("parts", versions=6).folder
+    (parts / "ledger.sha256").unlink()
+    os.truncate(parts / "ledger.sqlite", int((parts / "ledger.sqlite").stat().st_size * share))
+    assert record(run("parts").folder) == record(run("whole").folder)
+
+
+def test_verify_notices_that_the_ledger_has_lost_its_versions(here: Path) -> None:
+    early = shutil.copytree(run("parts", versions=2).folder, here / "early")
+    shutil.copytree(run("parts").folder / "weights", early / "weights", dirs_exist_ok=True)
+    with closing(LedgerReader(early)) as ledger:
+        assert "has lost its newest records" in verify(ledger)[0]
+
+
+def test_comments_and_line_ends_make_no_other_code(
+    here: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run("parts", versions=6)
+    code = here / "walk.py"
+    text = code.read_text().replace("(ArrayTask):", "(ArrayTask):  # mine\n\n    # and more")
+    code.write_text(text, encoding="utf-8-sig", newline="\r\n")
+    with caplog.at_level("INFO", "fluffle"):
+        run("parts")
+    assert "resuming at version 5" in caplog.text

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -251,3 +252,23 @@ def test_a_script_without_a_guard_sends_its_keras_model(tmp_path):
     threads, process = [line for line in done.stdout.splitlines() if line.startswith("result")]
     assert threads == process
     assert float(process.split()[-1]) > 0.85
+
+
+def test_a_lost_cluster_leaves_a_checkpoint(tmp_path, in_one_thread, client):
+    from distributed import Client
+
+    own = Client(client.scheduler.address, set_as_default=False)
+
+    def close_during_a_training():
+        until(lambda: any(tmp_path.glob("pids/*")))
+        own.close()
+        (tmp_path / "hang").unlink()
+
+    with ThreadPoolExecutor(1) as beside:
+        beside.submit(close_during_a_training)
+        with pytest.raises(fl.UserError, match="connection to the cluster was lost"):
+            simulate(tmp_path, "hang", cluster=own)
+    assert any(tmp_path.glob("*/.checkpoint/*/state.zip"))
+    (file,) = tmp_path.glob("*.toml")
+    run = fl.run(file, out=tmp_path / "run", clock="virtual", progress=False, slots=1)
+    assert story(run) == in_one_thread

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fluffle.schemas import Experiment, Plan, Tensors
+    from fluffle.schemas.provenance import Trial
     from fluffle.worker.tasks.task import Task
 
 #: The environment variable that names the engine. Processes need this variable if they start before
@@ -110,6 +111,10 @@ class Engine(ABC):
     @abstractmethod
     def make_trainer(self, plan: Plan) -> LocalTrainer:
         """Returns a trainer for this plan. Raises: UserError."""
+
+    def trial(self, plan: Plan) -> Trial | None:
+        """Returns what the task does on one batch; None if this cannot be measured."""
+        return None
 
     def make_tried_trainer(self, plan: Plan) -> LocalTrainer:
         """Returns a trainer in a process that has not called ``check``, such as a site's."""

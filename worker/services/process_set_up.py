@@ -21,6 +21,7 @@ from fluffle.executors.choice import make_executor
 from fluffle.executors.interface import Elsewhere, SetUp
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of, hashes_of
+from fluffle.plugins.plain_code import plain_files
 from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.provenance import DataDescription
@@ -139,10 +140,10 @@ class CodeCheck:
     @classmethod
     def like_here(cls, folder: Path, names: list[str]) -> CodeCheck:
         """Returns the check for the files of these classes, as this process has them."""
-        return cls(folder, names, hashes_of(files_of(names, folder)))
+        return cls(folder, names, hashes_of(plain_files(files_of(names, folder))))
 
     def __call__(self) -> None:
-        here = hashes_of(files_of(self.names, self.folder))
+        here = hashes_of(plain_files(files_of(self.names, self.folder)))
         for file, wanted in self.hashes.items():
             if here.get(file) != wanted:
                 how = "is not the file with which the run began" if file in here else "is missing"

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Collection, Mapping
+from inspect import getattr_static
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
@@ -71,7 +72,9 @@ class ArrayTask(Task):
 
     def __new__(cls, *arguments: Any, **named: Any) -> Self:
         task = super().__new__(cls)
-        vars(task)["dataset"] = InFirstOrder(task)  # already __init__ may read the examples
+        # An attribute or a property of this name is the user's own.
+        if callable(cls.dataset) and hasattr(getattr_static(cls, "dataset"), "__get__"):
+            vars(task)["dataset"] = InFirstOrder(task)  # already __init__ may read the examples
         return task
 
     @property

@@ -30,6 +30,12 @@ class InFirstOrder:
         self._differs = False
         self._warn = WarnOnce(_log, in_scripts=True)
 
+    def __getattr__(self, name: str) -> Any:
+        """Returns an attribute of the method, such as ``cache_clear`` of a cached one."""
+        if name.startswith("_"):  # a copy asks for these before it has a task
+            raise AttributeError(name)
+        return getattr(type(self._task).dataset, name)
+
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         kind = type(self._task)
         read: Callable[..., Any] = getattr_static(kind, "dataset").__get__(self._task, kind)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from fluffle.base.errors import printable
 from fluffle.plugins.code_files import code_sha256
+from fluffle.plugins.plain_code import plain_files
 from fluffle.plugins.task_code import is_in_file, task_files
 from fluffle.plugins.user_code import place_of
 from fluffle.schemas import UserError
@@ -32,7 +33,8 @@ def check_same_task(name: str, run: RunTask, local: str) -> None:
     if run.sha256 is None or not files:
         return  # loading the task reports a missing file
     sha256 = code_sha256(files)
-    if kind == name.rpartition(":")[2] and run.sha256 in ("", sha256):
+    is_same = run.sha256 in ("", sha256) or run.plain_sha256 == code_sha256(plain_files(files))
+    if kind == name.rpartition(":")[2] and is_same:
         return
     wanted = f" (hash {run.sha256[:SHORT]})" if run.sha256 else ""
     raise OtherTask(

@@ -65,6 +65,7 @@ def aggregator(
     from fluffle.helper.service import check_helper_key
     from fluffle.monitor.metrics import AggregatorMetrics
     from fluffle.monitor.tracking import tracked, trackers
+    from fluffle.results.model import last_stage
     from fluffle.results.run_folders import check_folder, read_summary
     from fluffle.runner.initial_weights import check_began_with, initial_weights
     from fluffle.schemas import transforms
@@ -72,7 +73,8 @@ def aggregator(
 
     experiment, code = load_source(file, settings or [], os.environ)
     run = RunContext(experiment, out, code=code, accept_changes=accept_changes)
-    make_strategy(experiment, code)  # fail now if it cannot be loaded
+    # Fail now if the strategy cannot be loaded.
+    make_strategy(experiment, code, is_earlier=last_stage(out).data.read_as is not None)
     transforms.check(experiment.update or (), code)
     check_name(experiment.task.name)
     followed = trackers(tensorboard, mlflow, tracker or [], wandb)

@@ -24,7 +24,7 @@ from typing import Any
 from fluffle.base.errors import UserError, describe, needs
 from fluffle.base.sizes import human_bytes
 from fluffle.executors.cluster_worker import RELEASE, work
-from fluffle.executors.errors import Broken
+from fluffle.executors.errors import Broken, Lost
 from fluffle.executors.interface import Elsewhere, settle
 from fluffle.executors.parcels import Commons, Parcel, unpack
 
@@ -93,6 +93,8 @@ class Cluster(Elsewhere):
             with self._packing:
                 parcel, commons = self._commons.pack(partial(fn, *args, **kwargs))
         except Exception as error:
+            if self._client.status != "running":
+                raise Lost(_LOST) from error
             raise Broken(f"cannot send work to the cluster: {describe(error)}") from error
         self._open.add(future)
         future.add_done_callback(self._open.discard)
@@ -122,9 +124,9 @@ class Cluster(Elsewhere):
         self._tasks.add(task)
         return task
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, why: str, kind: type[Broken] = Broken) -> None:
         for future in self._open.copy():
-            settle(future, None, Broken(why))
+            settle(future, None, kind(why))
 
     # ---- in Dask's event loop
 
@@ -142,7 +144,8 @@ class Cluster(Elsewhere):
                     isinstance(failure, futures.CancelledError) and recalls < self._recalls
                 )
                 if not is_recalled:
-                    settle(future, None, _broken(failure))
+                    is_lost = self._client.status != "running"
+                    settle(future, None, Lost(_LOST) if is_lost else _broken(failure))
 
     async def _attempt(self, call: bytes, commons: dict[str, _Stored]) -> Any:
         """Returns the call's result and its error. Raises: the errors of Dask."""
@@ -192,7 +195,7 @@ class Cluster(Elsewhere):
             with suppress(Exception):  # the client notices a lost scheduler by itself
                 self._look()
             if self._client.status == "closed":
-                self._fail(_LOST)
+                self._fail(_LOST, Lost)
             elif not (self.slots or self._is_patient):
                 self._fail(f"Stopped while no worker of the cluster could work. {_RESUME}")
 
@@ -261,7 +264,7 @@ def _broken(error: BaseException) -> Broken:
             "or memory: read their logs."
         )
     elif isinstance(error, futures.CancelledError):
-        said = _LOST
+        return Lost(_LOST)
     else:
         said = (
             f"a worker of the cluster cannot work ({describe(error, 500)}). Install the same "

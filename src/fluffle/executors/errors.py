@@ -16,6 +16,10 @@ class Broken(UserError, BrokenExecutor):
     """The executor cannot do its work. This ends the run, because no client is to blame."""
 
 
+class Lost(Broken):
+    """The connection to the other processes has ended. The work itself is not to blame."""
+
+
 class AtBreakpoint(Exception):
     """A function has called ``breakpoint()`` in a process without a terminal."""
 

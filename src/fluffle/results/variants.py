@@ -8,10 +8,13 @@ import hashlib
 import json
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from fluffle.aggregator.ledger.provenance import named_classes, stages_of
+from fluffle.aggregator.ledger.provenance import CODE, named_classes, stages_of
 from fluffle.aggregator.ledger.view import recorded
+from fluffle.plugins.code_files import code_sha256
+from fluffle.plugins.plain_code import plain_files
 from fluffle.schemas import Experiment
 from fluffle.schemas.provenance import Stage
 
@@ -35,7 +38,7 @@ def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path
         task = runs[folder].task
         key = json.dumps([named_classes(runs[folder]), task.name, task.parameters], sort_keys=True)
         groups.setdefault(key, []).append(folder)
-    code = {folder: _code_hash(stages[folder]) for folder in stages}
+    code = _code_hashes(stages)
     data: dict[Path, str] = {}
     for group in groups.values():
         data |= _data_hashes({folder: stages[folder] for folder in group})
@@ -66,6 +69,18 @@ def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path
 def _of_users(runs: Mapping[Path, Experiment]) -> list[Path]:
     """Returns the runs that have code of the user."""
     return [folder for folder, experiment in runs.items() if named_classes(experiment)]
+
+
+def _code_hashes(runs: Mapping[Path, Sequence[Stage]]) -> dict[Path, str]:
+    """Runs whose code differs only in comments or line ends get the hash of the first of them."""
+    hashes = {folder: _code_hash(stages) for folder, stages in runs.items()}
+    first: dict[str, str] = {}
+    for folder, stages in runs.items():
+        if len(stages) == 1 and hashes[folder] != _UNKNOWN:
+            with suppress(OSError):
+                files = {name: (folder / CODE / name).read_bytes() for name in stages[0].code}
+                hashes[folder] = first.setdefault(code_sha256(plain_files(files)), hashes[folder])
+    return hashes
 
 
 def _code_hash(stages: Sequence[Stage]) -> str:

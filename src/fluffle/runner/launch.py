@@ -71,12 +71,13 @@ def checked(
     from fluffle.aggregator.strategies.registry import make_strategy
     from fluffle.aggregator.strategies.stability import warn_if_unstable
     from fluffle.plugins.code_files import files_of
+    from fluffle.plugins.user_code import is_custom
     from fluffle.results.run_folders import check_folder
     from fluffle.runner.affordable import affordable
     from fluffle.runner.choose_engine import keeping_state, log_choice, resolved
     from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
     from fluffle.worker.engines.dry_run import check
-    from fluffle.worker.engines.registry import engine_of
+    from fluffle.worker.engines.registry import engine_for, engine_of
     from fluffle.worker.engines.runtime import configure, release_memory
     from fluffle.worker.tasks.registry import given_data, prepare
     from fluffle.worker.training.algorithms.registry import check as check_algorithm
@@ -86,7 +87,8 @@ def checked(
     code = run.code
     files_of(named_classes(experiment), code)  # as they are now, because they are loaded now
     placement.check(experiment, run.clock)
-    make_strategy(experiment, code)  # fail now if it cannot be loaded
+    # Fail now if the strategy cannot be loaded.
+    make_strategy(experiment, code, is_earlier=run.description.read_as is not None)
     check_folder(folder)
     experiment, why_engine = resolved(experiment, folder, code)
     is_chosen = bool(placement.slots)
@@ -111,6 +113,9 @@ def checked(
         placement = affordable(placement, experiment, code, run.clock)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
     run = _described(replace(run, experiment=experiment, code=code, data=given_data()))
+    if is_custom(experiment.task.name):
+        plan = Plan.of(experiment, "delta", code=code)
+        run = replace(run, trial=engine_for(plan).trial(plan))
     if initial is not None:
         if not isinstance(initial, Mapping):
             initial = initial_weights(initial, experiment, code)

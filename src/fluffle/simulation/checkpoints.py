@@ -137,6 +137,10 @@ class Checkpoint:
             # A compressed entry could need any amount of memory.
             if any(entry.compress_type != ZIP_STORED for entry in archive.infolist()):
                 raise ValueError("an entry is compressed")
+            # If a flipped bit gives an entry a comment, the comment swallows the next entries.
+            if any(entry.comment for entry in archive.infolist()):
+                raise ValueError("an entry has a comment")
+            entries = [name for name in archive.namelist() if name != _ABOUT]
             if archive.testzip() is not None:
                 raise ValueError("an entry has changed")
             document = json.loads(archive.read(_ABOUT))
@@ -147,6 +151,8 @@ class Checkpoint:
         stored = _Document.model_validate(document)
         if not knows(stored.layout):
             raise Unusable(_OTHER_RELEASE)
+        if stored.entries not in (None, entries):
+            raise ValueError("an entry is missing")
         self.about = stored.about
         self.experiment = Experiment.stored(stored.about.experiment)
         self._sizes = stored.sizes
@@ -175,6 +181,8 @@ class _Document(BaseModel):
     sizes: dict[str, int]
     #: The names of the weights files.
     weights: list[str]
+    #: The other entries of the archive, whose directory has no checksum. 0.3.0 did not list them.
+    entries: list[str] | None = None
 
 
 def save(
@@ -197,12 +205,13 @@ def save(
         )
         (new / _STATE).touch(0o600)  # states and updates reveal something about the data
         with ZipFile(new / _STATE, "w") as archive:
-            archive.writestr(_ABOUT, document.model_dump_json())
             write_value(archive, value, RECORDS, constants)
             for number, (client, name, after, tensors) in enumerate(states.all(about.run_id)):
                 with archive.open(f"{_CLIENTS}{number}", "w", force_zip64=True) as entry:
                     head = {"client": client, "name": name, "after": after}
                     entry.writelines(packed(head, tensors))
+            document.entries = archive.namelist()
+            archive.writestr(_ABOUT, document.model_dump_json())
         for path in (new / _STATE, *_weights(new), *growing.values()):
             with path.open("rb") as file:
                 sync(file.fileno())

@@ -19,9 +19,9 @@ from typing import Any
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.selections.base import learns
 from fluffle.aggregator.selections.registry import make_selection
-from fluffle.aggregator.strategies.custom import CustomStrategy
-from fluffle.aggregator.strategies.registry import make_strategy
+from fluffle.aggregator.strategies.registry import make_strategy, users_own
 from fluffle.aggregator.triggers.registry import make_trigger
+from fluffle.schemas import Experiment
 
 
 class OwnState:
@@ -37,8 +37,8 @@ class OwnState:
         ]
         if not learns(selection):
             self._watched.append((selection, partial(make_selection, experiment, code)))
-        if (own := _users_own(strategy)) is not None:
-            self._watched.append((own, lambda: _users_own(make_strategy(experiment, code))))
+        if (own := users_own(strategy)) is not None:
+            self._watched.append((own.strategy, partial(_new_strategy, experiment, code)))
         self._of_classes = [_hashes(_of_class(type(used))) for used, _ in self._watched]
 
     def changed_attribute(self) -> str | None:
@@ -54,11 +54,11 @@ class OwnState:
         return None
 
 
-def _users_own(strategy: Any) -> Any:
-    """Returns the user's strategy within these wrappers; None if the strategy is built in."""
-    while strategy is not None and not isinstance(strategy, CustomStrategy):
-        strategy = getattr(strategy, "inner", None)
-    return None if strategy is None else strategy.strategy
+def _new_strategy(experiment: Experiment, code: Path) -> Any:
+    """Only its attributes matter, so it is made by the rules that refuse least."""
+    own = users_own(make_strategy(experiment, code, is_earlier=True))
+    assert own is not None
+    return own.strategy
 
 
 def _hashes(attributes: dict[str, Any]) -> dict[str, bytes]:

@@ -20,7 +20,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
 
-from fluffle.executors.errors import AtBreakpoint
+from fluffle.executors.errors import AtBreakpoint, Lost
 from fluffle.executors.interface import Elsewhere
 from fluffle.worker.services.job_slot import Done, MakeTrainer, Reports, Trainers, do, open_slot
 
@@ -87,6 +87,9 @@ class Pool:
         self._closed = False
         #: The total working time of all slots, in seconds.
         self.busy_s = 0.0
+        #: Set if the other processes are lost. The jobs then run in this process, so that the run
+        #: can end its event and save a checkpoint.
+        self.lost: Lost | None = None
 
     @property
     def slots(self) -> int:
@@ -159,6 +162,8 @@ class Pool:
     def _start(self, jobs: list[PoolJob[Any]], executor: Executor) -> None:
         try:
             future = executor.submit(_do_all, [_made(job) for job in jobs])
+        except Lost as lost:
+            self._take_back(jobs, lost)
         except Exception as error:
             self._finish(jobs, [Done(error=error)] * len(jobs))
         else:
@@ -169,11 +174,18 @@ class Pool:
             return
         error = future.exception()
         reports = [Done(error=error)] * len(jobs) if error else future.result()
-        if any(isinstance(done.error, AtBreakpoint) for done in reports):
+        if isinstance(error, Lost):
+            self._take_back(jobs, error)
+        elif any(isinstance(done.error, AtBreakpoint) for done in reports):
             self._start(jobs, self._here)  # this process has the terminal or the notebook
         else:
             self._finish(jobs, reports)
         self._hand_over()
+
+    def _take_back(self, jobs: list[PoolJob[Any]], lost: Lost) -> None:
+        self.lost = lost
+        self._executor = self._here
+        self._start(jobs, self._here)
 
     def _finish(self, jobs: list[PoolJob[Any]], reports: list[Done[Any]]) -> None:
         for done in reports:

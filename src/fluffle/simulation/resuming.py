@@ -13,11 +13,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.damage import blamed
+from fluffle.aggregator.ledger.damage import blamed, is_torn
 from fluffle.aggregator.ledger.disk import writing
 from fluffle.aggregator.ledger.facts.privacy import noise_of
 from fluffle.aggregator.ledger.facts.sums import newest_version_s
-from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger
+from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.seal import SEAL
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.registry import column_of
@@ -94,15 +94,12 @@ def _ledger_in(folder: Path) -> Ledger:
     """Open the run's ledger. A simulation does not sync its ledger, so a loss of power may damage
     it. The checkpoint's copy then replaces it. Raises: UserError.
     """
-    try:
-        return Ledger(folder)
-    except DamagedLedger:
-        if not (folder / SEAL).exists():  # otherwise, the damage happened after the run
-            with suppress(Unusable), writing(folder):
-                Checkpoint(folder).replace_ledger()
-                _log.warning(f"{folder / LEDGER} was damaged. The checkpoint has replaced it.")
-                return Ledger(folder)
-        raise
+    # With a seal, the damage happened after the run.
+    if not (folder / SEAL).exists() and is_torn(folder):
+        with suppress(Unusable), writing(folder):
+            Checkpoint(folder).replace_ledger()
+            _log.warning(f"{folder / LEDGER} was damaged. The checkpoint has replaced it.")
+    return Ledger(folder)
 
 
 def _check_fits(checkpoint: Checkpoint, run: RunContext, meta: dict[str, str]) -> None:

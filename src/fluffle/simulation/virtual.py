@@ -131,7 +131,9 @@ class VirtualRun:
                 self._restore(self._checkpoint)
             else:
                 self._settle()
-            self._loop()
+            self._loop(pool)
+            if pool.lost is not None and self.service.outcome is None:
+                raise pool.lost
         return self.service.outcome or "stopped"
 
     def _populate(self, pool: Pool) -> None:
@@ -165,9 +167,9 @@ class VirtualRun:
 
     # ---- the loop
 
-    def _loop(self) -> None:
+    def _loop(self, pool: Pool) -> None:
         while (leader := self.service.leader) is not None and leader.outcome is None:
-            stops = self._stop.is_set()
+            stops = self._stop.is_set() or pool.lost is not None
             if leader.coordinator.phase == "running" and (stops or self._is_due(leader)):
                 can_continue = self._save(leader)
                 if can_continue and self._schedule.pauses_at(leader.coordinator.version):

@@ -74,7 +74,7 @@ def test_other_code_is_refused_until_the_right_files_are_there(
     changed: str, by_flag: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right = Path("here", changed).read_text()
-    Path("here", changed).write_text(f"{right}\n# of last year\n")
+    Path("here", changed).write_text(f"{right}\nYEAR = 2020\n")
     monkeypatch.setenv("FLUFFLE_TASK", "here")
     registry.use("here/ward.py:Ward" if by_flag else None)
     with pytest.raises(OtherTask, match=r"is ward.py:Ward \(hash \w{12}\), but this machine has"):

@@ -19,6 +19,7 @@ from fluffle.schemas.extras import checked_extras, extras_in
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.tensors import DTYPES, Array, copied, is_float, misfit, model_groups, spec
+from fluffle.worker.data.readings import release_in_use
 from fluffle.worker.engines.arrays.generators import Seeding
 from fluffle.worker.engines.arrays.torch_mode import EvaluationMode
 from fluffle.worker.tasks.arrays import ArrayTask
@@ -62,6 +63,10 @@ class _Shared:
 def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
     """Give the task the settings of a new run. The runs of a sweep may share one task."""
     arguments = accepted(task.train, epochs=training.epochs).keys() - _own_defaults(task)
+    if "epochs" in arguments & _with_defaults(task) and not release_in_use():
+        _log.info(
+            f"Fluffle sets the argument epochs of {type(task).__name__}.train (training.epochs)."
+        )
     keys = TrainingKeys(training, arguments)
     may_vary = bool(accepted(task.evaluate, version=0, state_of=None))
     shared = _Shared(keys, Seeding(task), EvaluationMode(task.corrects_mode, may_vary))
@@ -164,6 +169,9 @@ class ArrayTrainer:
         for name in _own_defaults(self._task) & orders.keys():
             if not orders[name]:
                 del arguments[name]
+        if release_in_use():  # before 0.3.0, these arguments were the user's own
+            for name in _with_defaults(self._task) & orders.keys():
+                arguments.pop(name, None)
         needed = {
             "extras": extras,
             "steps": job.steps,
@@ -295,6 +303,12 @@ def accepted(method: Callable[..., Any], **optional: Any) -> dict[str, Any]:
     """Returns the keyword arguments in ``optional`` that this method of a task accepts."""
     known = _parameters_of(getattr(method, "__func__", method))
     return {name: value for name, value in optional.items() if name in known}
+
+
+def _with_defaults(task: ArrayTask) -> set[str]:
+    """Returns the arguments of ``train`` that a call may leave out."""
+    known = _parameters_of(getattr(task.train, "__func__", task.train))
+    return {name for name, one in known.items() if one.default is not one.empty}
 
 
 def _own_defaults(task: ArrayTask) -> set[str]:

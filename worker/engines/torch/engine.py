@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Experiment, Plan, Tensors
+from fluffle.schemas.provenance import Trial
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, Engine, of_other_framework
 from fluffle.worker.tasks.named_arrays import STATE_DICT_FILES
@@ -63,6 +65,14 @@ class TorchEngine(Engine):
         with IMPORTING:
             from fluffle.worker.engines.torch.trainer import TorchTrainer
         return trying(load_task(plan), lambda: TorchTrainer(plan))
+
+    def trial(self, plan: Plan) -> Trial | None:
+        from fluffle.worker.engines.torch.trial import trial_of
+
+        # The task has passed its checks, and may fail only because of the trial's weights.
+        with suppress(Exception):
+            return trial_of(plan)
+        return None
 
     def make_tried_trainer(self, plan: Plan) -> TorchTrainer:
         trainer = self.make_trainer(plan)

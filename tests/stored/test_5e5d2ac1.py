@@ -1,0 +1,100 @@
+"""What release 0.3.0 (5e5d2ac1) has stored: runs, checkpoints, sweeps and sites."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import fluffle as fl
+from fluffle.simulation.checkpoints import Checkpoint, Unusable
+from tests.stored.commands import HERE, asked, fluffle, unpack, versions
+
+EXPECTED: dict[str, Any] = json.loads((HERE / "5e5d2ac1" / "expected.json").read_text())
+RUNS = [name for name, facts in EXPECTED.items() if isinstance(facts, dict) and "export" in facts]
+STOPPED = [
+    name
+    for name in RUNS
+    if f"{name} resumed" in EXPECTED and not name.startswith(("torch", "flower"))
+]
+KEYS = "status versions updates_counted updates_rejected dropouts failures weights_sha256 bytes_up"
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    place = tmp_path_factory.mktemp("stored")
+    unpack("5e5d2ac1/stored.tar.gz", place)
+    return place
+
+
+@pytest.fixture
+def runs(unpacked: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(unpacked)  # the files name each other from there
+    monkeypatch.setenv("TINY_COUNT", str(tmp_path / "trainings"))  # a byte for each training
+    return unpacked / "runs"
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_is_read_as_its_release_read_it(name: str, runs: Path, tmp_path: Path) -> None:
+    run, before = runs / name, EXPECTED[name]
+    summary = asked("show", run)["summary"]
+    assert {key: summary[key] for key in KEYS.split()} == {key: before[key] for key in KEYS.split()}
+    assert fl.load(run).experiment.aggregation.strategy == before["strategy"]
+    replays = (run / "updates").exists() and before["verify"] == [0, []]
+    assert asked("verify", run, *["--replay"] * replays)["problems"] == []
+    code, _, err = fluffle("export", run, "--format", "npz", "--out", tmp_path / "model.npz")
+    assert code == 0, err
+    with np.load(tmp_path / "model.npz") as arrays:
+        content = b"".join(arrays[key].tobytes() for key in sorted(arrays.files))
+    assert hashlib.sha256(content).hexdigest()[:16] == before["export"]
+
+
+@pytest.mark.parametrize("name", STOPPED)
+def test_a_run_continues_without_training_again(name: str, runs: Path, tmp_path: Path) -> None:
+    run = shutil.copytree(runs / name, tmp_path / name)
+    before, expected = versions(run), EXPECTED[f"{name} resumed"]
+    experiment, clock, _ = name.split("-")
+    summary = asked("run", f"{experiment}.toml", "--clock", clock, "--slots", 1, "--out", run)
+    assert (summary["status"], summary["versions"]) == ("finished", expected["versions"])
+    assert 0 < (tmp_path / "trainings").stat().st_size < summary["updates_counted"]
+    assert versions(run)[: len(before)] == before
+    assert fl.load(run).experiment.aggregation.strategy == EXPECTED[name]["strategy"]
+    assert asked("verify", run)["problems"] == []
+    if clock == "virtual":  # the last digits may depend on the processor
+        whole = asked("show", runs / f"{experiment}-virtual")["summary"]
+        assert summary["metrics"] == pytest.approx(whole["metrics"], rel=1e-5)
+
+
+def test_a_flipped_bit_that_hides_states_is_noticed(runs: Path, tmp_path: Path) -> None:
+    run = shutil.copytree(runs / "state-virtual-stopped", tmp_path / "run")
+    (path,) = run.glob(".checkpoint/*/state.zip")
+    content = bytearray(path.read_bytes())
+    content[content.rindex(b"clients/0") - 13] ^= 128  # the length of this entry's comment
+    path.write_bytes(content)
+    with pytest.raises(Unusable, match="damaged"):
+        Checkpoint(run)
+
+
+def test_a_sweep_does_only_what_is_left(runs: Path, tmp_path: Path) -> None:
+    sweep = shutil.copytree(runs / "sweep-stopped", tmp_path / "sweep")
+    summaries = {path: path.read_bytes() for path in sweep.glob("*/summary.json")}
+    cases = ("--case", "cases.toml", "--seeds", 2, "--slots", 1)
+    rows = asked("sweep", "paced.toml", *cases, "--out", sweep)["rows"]
+    results = [[row["case"], row["seed"], round(row["accuracy"], 6)] for row in rows]
+    assert results == EXPECTED["sweep-stopped resumed"]["rows"]
+    assert all(path.read_bytes() == old for path, old in summaries.items() if b'"finished"' in old)
+
+
+@pytest.mark.usefixtures("runs")
+@pytest.mark.parametrize("site", [name for name in EXPECTED if name.startswith("sites/")])
+def test_a_site_keeps_its_decisions_and_its_log(site: str) -> None:
+    studies = asked("site", "studies", site)["studies"]
+    decisions = {one["name"]: [one["state"], one["sha256"]] for one in studies}
+    assert decisions == EXPECTED[site]["studies"]
+    audit = asked("audit", "verify", f"{site}/audit.jsonl")
+    assert [audit["entries"], audit["head"]] == EXPECTED[site]["audit"]
