@@ -419,11 +419,11 @@ def test_events_of_any_size_fill_no_disk(federation: Federation) -> None:
 def test_a_site_has_no_more_connections_than_it_needs(federation: Federation) -> None:
     held = []
     with suppress(pika.exceptions.AMQPError):
-        while len(held) < 9:
+        while len(held) < 20:
             held.append(federation.connect("hospital-7"))
     for connection in held:
         connection.close()
-    assert len(held) == 4
+    assert len(held) == 16  # four in each of four federations
 
 
 def test_everybody_can_do_their_work(federation: Federation) -> None:
