@@ -82,27 +82,35 @@ def test_the_work_of_a_paused_worker_goes_to_another_one(tmp_path, client, said)
             time.sleep(0.05)
         return os.getpid()
 
+    async def steal(is_on, dask_scheduler):
+        stealing = dask_scheduler.extensions["stealing"]
+        await (stealing.start() if is_on else stealing.stop())
+
     client.wait_for_workers(2)
-    with make_executor(0, client, common=(Common,)) as executor:
-        # Given calls that wait behind a long one on each worker
-        holding = [executor.submit(hold) for _ in range(2)]
-        until(lambda: len(list(tmp_path.iterdir())) == 2)
-        calls = [executor.submit(lambda one: one.number, Common(i)) for i in range(8)]
-        address, pid = next(iter(client.run(os.getpid).items()))
-        until(lambda: len(client.processing()[address]) > 1)
-        try:
-            # When one worker is short of memory
-            client.run(limit, 10**6, workers=[address])
-            until(lambda: any(f"paused the worker {address}" in line for line in said))
-            for file in tmp_path.iterdir():
+    addresses = {pid: address for address, pid in client.run(os.getpid).items()}
+    client.run_on_scheduler(steal, False)  # by chance, Dask would move some calls itself
+    try:
+        with make_executor(0, client, common=(Common,)) as executor:
+            # Given calls that wait behind a long one
+            holding = executor.submit(hold)
+            until(lambda: any(tmp_path.iterdir()))
+            (file,) = tmp_path.iterdir()
+            address = addresses[int(file.name)]
+            calls = [executor.submit(lambda one: one.number, Common(i)) for i in range(8)]
+            try:
+                # When its worker is short of memory
+                client.run(limit, 10**6, workers=[address])
+                until(lambda: any(f"paused the worker {address}" in line for line in said))
+                # Then the other worker does them, and the long one is not repeated
+                assert [call.result(120) for call in calls] == list(range(8))
+                assert executor.slots == 1
+            finally:
                 file.unlink()
-            # Then it ends its call, and the other one does the rest
-            assert pid in [call.result(120) for call in holding]
-            assert [call.result(120) for call in calls] == list(range(8))
-            assert executor.slots == 1
-        finally:
-            client.run(limit, 10**12, workers=[address])
-        until(lambda: executor.slots == 2)
+                client.run(limit, 10**12, workers=[address])
+            assert holding.result(120) == int(file.name)
+            until(lambda: executor.slots == 2)
+    finally:
+        client.run_on_scheduler(steal, True)
 
 
 def test_work_that_kills_every_process_ends_the_run(tmp_path):

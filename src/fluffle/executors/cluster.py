@@ -211,7 +211,7 @@ class Cluster(Elsewhere):
         for address in sorted(set(paused) - self._told_paused):
             self._told_paused.add(address)
             _log.warning(_described_pause(address, workers[address]["memory_limit"]))
-        if paused:
+        if paused and self._open:
             self._client.sync(self._recall, paused)
 
 
