@@ -83,6 +83,8 @@ _SAID_EVERY_S = 600.0
 #: If the helper has not answered after this time in seconds, repeat the request. The helper answers
 #: a repeated request in the same way.
 _ASK_AGAIN_S = 20.0
+#: A worker reports a long training every minute. The training is taken to go on for this time.
+_REPORTED_S = 90.0
 
 
 class Leader:
@@ -307,6 +309,8 @@ class Leader:
             if device and device != self.presence.trained_on.get(event.worker):
                 record_device(self._ledger.folder, device)
             self.presence.hear(event, device)
+            if event.kind == "training" and event.client is not None:
+                self.coordinator.turns.still_training(event.client, self._clock() + _REPORTED_S)
             if self._task and event.worker in self._experiment.residents:
                 warn_if_unchecked(event, envelope.headers)
 

@@ -29,7 +29,7 @@ from fluffle.schemas.table import (
     Table,
     idle_keys,
 )
-from fluffle.schemas.tables.aggregation import Aggregation, keeps_fedbuff
+from fluffle.schemas.tables.aggregation import DEADLINE_S, Aggregation, with_defaults
 from fluffle.schemas.tables.data import VALIDATION, PartitionTable, TaskTable
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.participation import LONGEST_TURN_S, ParticipationTable
@@ -220,6 +220,16 @@ class Experiment(Table):
         return max(self.aggregation.min_updates, least, secure.min_clients if secure else 0)
 
     @property
+    def deadline_s(self) -> float:
+        """The time after a version at which the buffer may close without its quorum."""
+        return self.aggregation.deadline_s or DEADLINE_S
+
+    @property
+    def awaits_trainings(self) -> bool:
+        """Whether the deadline waits for the clients of a cohort that are still training."""
+        return self.participation.mode == "cohort" and self.aggregation.deadline_s is None
+
+    @property
     def longest_turn_s(self) -> float:
         """The longest deadline of a turn, in seconds. A turn without an answer is a dropout."""
         return self.participation.assignment_deadline_s or LONGEST_TURN_S
@@ -293,12 +303,8 @@ class Experiment(Table):
 
     @model_validator(mode="before")
     @classmethod
-    def _with_strategy(cls, document: Any) -> Any:
-        """Name the default strategy if other keys decide it."""
-        if not isinstance(document, Mapping) or not keeps_fedbuff(document):
-            return document
-        table = {"strategy": "fedbuff", **document.get("aggregation", {})}
-        return {**document, "aggregation": table}
+    def _with_defaults(cls, document: Any) -> Any:
+        return with_defaults(document) if isinstance(document, Mapping) else document
 
     @model_validator(mode="after")
     def _consistent(self, info: ValidationInfo) -> Self:

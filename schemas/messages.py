@@ -255,8 +255,8 @@ class Evaluation(Message):
 
 
 class Event(Message):
-    """A message that only informs people. An event may be lost, because no decision depends on
-    events.
+    """A message that informs people, and may be lost. The only decision that uses events is to let
+    a round wait longer for a client that is still training.
     """
 
     type: ClassVar[str] = "event"

@@ -12,6 +12,7 @@ The phases of a run, and the events that change the phase::
     RUNNING ──the same with masked updates──> RUNNING with a closed buffer (requests the masks)
     RUNNING ──deadline without min_updates──> RUNNING (on_deadline = extend or step: wait longer,
                                               and publish again) or FINISHING (on_deadline = abort)
+    RUNNING ──deadline of a cohort without deadline_s, while a client trains──> RUNNING (waits)
     RUNNING ──the strategy's ``due_at``, instead of trigger and deadline──> RUNNING, next version
     closed buffer ──the helper's sum──> RUNNING, next version;  ──a refusal──> FINISHING (failed)
     RUNNING ──all turns of a sampled cohort have ended──> RUNNING, next version
@@ -353,6 +354,11 @@ class Coordinator:
         """Returns the objects of the run that a user may have written."""
         return self._strategy, self._trigger, self._selector.selection
 
+    @property
+    def strategy(self) -> Strategy:
+        """The strategy that makes the versions."""
+        return self._strategy
+
     def elapsed_s(self, now: float) -> float:
         """Returns the run's duration so far in seconds, including earlier starts."""
         return self._timers.elapsed_s(now)
@@ -416,6 +422,8 @@ class Coordinator:
         staleness = self.version - update.base_version
         self.buffer.add(update, UpdateRecord.of(update, staleness, verdict.norms))
         self._timers.hold(now)
+        if self.experiment.awaits_trainings:
+            self._timers.await_trainings(now)
         if now >= self._due_at():
             yield from self._close("strategy", now)
         elif self._is_due():
@@ -636,7 +644,9 @@ class Coordinator:
         yield SaveBuffer(self.buffer.state, folds, self.buffer.waiting, turn, whole)
 
     def _on_deadline(self, now: float) -> Iterator[Effect]:
-        if self.experiment.aggregation.on_deadline == "abort":
+        if self.turns.somebody_trains(now):
+            self._timers.await_trainings(now)
+        elif self.experiment.aggregation.on_deadline == "abort":
             text = (
                 f"only {self.buffer.size} of {self.experiment.quorum} updates had arrived at the "
                 "deadline"

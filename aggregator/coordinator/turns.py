@@ -1,6 +1,7 @@
 """Knows which clients are training and which turns are overdue, and issues new turns.
 
-A turn is overdue after ``patience`` seconds. ``patience`` may change while a turn is open.
+A turn is overdue after ``patience`` seconds. ``patience`` may change while a turn is open. If a
+round waits for its trainings, a turn is not overdue while its client is known to be training.
 
 In concurrent mode, M turns are open at any time. Each client has at most one open turn. In cohort
 mode, the clients that train for a version are chosen together, and only their updates count in this
@@ -51,6 +52,7 @@ class Turns:
     SAVED = saved(
         "next", "first", "open", "left_out", "patience", "_busy", "_again", "_cohort", "_states",
         "_in_buffer", "_sampled", "_waits", "_sites_left_out", "waiting", "unfinished",
+        "_trains_until",
     )  # fmt: skip
 
     def __init__(
@@ -104,6 +106,8 @@ class Turns:
         self.waiting: set[str] = set()
         #: The sites that are left out, each with whether it stays so in later versions.
         self._sites_left_out: dict[str, bool] = {}
+        #: For clients with an open turn: until when they are known to be training.
+        self._trains_until: dict[str, float] = {}
 
     @property
     def resume_from(self) -> int:
@@ -121,6 +125,7 @@ class Turns:
             self._busy.clear()
             self._cohort.clear()
             self._again.clear()
+            self._trains_until.clear()
         self._in_buffer.clear()
         self.left_out.clear()
         self.waiting.clear()
@@ -203,6 +208,7 @@ class Turns:
         if entry is None:
             return False
         self._busy.discard(entry[0].client)
+        self._trains_until.pop(entry[0].client, None)
         self._selector.freed(entry[0].client)
         return True
 
@@ -257,15 +263,33 @@ class Turns:
         )
         return not self.open and nobody_comes and sites_answered
 
+    def still_training(self, client: str, until: float) -> None:
+        """Note that a client works on its turn until this time. Only a round that waits for its
+        trainings needs to know.
+        """
+        if self._experiment.awaits_trainings and client in self._busy:
+            self._trains_until[client] = until
+
+    def somebody_trains(self, now: float) -> bool:
+        """Returns whether a client is known to work on its turn now."""
+        return any(until >= now for until in self._trains_until.values())
+
     def overdue(self, now: float) -> list[Assignment]:
         """End the turns that have no answer at their deadline. Returns these turns as dropouts."""
-        dropped = []
+        due = []
         for assignment, issued in self.open.values():
             if issued + self.patience.seconds > now:
                 break
-            dropped.append(assignment)
-        for assignment in dropped:
-            self.close(assignment.assignment_id)
+            due.append(assignment)
+        has_limit = self._experiment.participation.assignment_deadline_s is not None
+        dropped = []
+        for assignment in due:
+            if has_limit or self._trains_until.get(assignment.client, -NEVER) < now:
+                self.close(assignment.assignment_id)
+                dropped.append(assignment)
+            else:
+                del self.open[assignment.assignment_id]  # the oldest turn must stay the first
+                self.open[assignment.assignment_id] = (assignment, now)
         if self._experiment.aggregation.deterministic:
             self._again += [a for a in dropped if a.kind == "train"]
         return dropped

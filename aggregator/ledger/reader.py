@@ -28,6 +28,7 @@ from fluffle.aggregator.ledger.site_results import (
 )
 from fluffle.aggregator.ledger.wal import examine_log
 from fluffle.aggregator.ledger.weights import Store
+from fluffle.aggregator.strategies.balanced import without_sites
 from fluffle.schemas import ClientUpdate, Experiment, UserError, decode
 from fluffle.schemas.messages import state_name
 
@@ -214,6 +215,11 @@ class LedgerReader:
         version, file, _ = json.loads(known)
         return version, file
 
+    def departures(self) -> dict[int, list[str]]:
+        """Returns the sites that were removed from the run, by the last version before."""
+        stored = json.loads(self.meta.get("departures", "{}"))
+        return {int(version): sites for version, sites in stored.items()}
+
     def cache_files(self) -> list[str]:
         """Returns the names of the files in which the strategy keeps arrays for each client."""
         return [name for (name,) in self.query("SELECT file FROM cache ORDER BY entry")]
@@ -241,6 +247,8 @@ class LedgerReader:
             saved = self.store.read(meta["buffer_file"])
             is_whole = any(key.startswith("model/") for key in saved)  # see ``SaveBuffer.whole``
             checkpoint.state = saved if is_whole else checkpoint.state | saved
+        gone = self.departures().get(checkpoint.version, ())
+        checkpoint.state = without_sites(checkpoint.state, gone)
         checkpoint.updates = self.count("updates WHERE disposition = 'counted' AND version > 0")
         checkpoint.buffered = buffered_folds(self._db)
         recent = range(max(1, checkpoint.version - VERSIONS + 1), checkpoint.version + 1)

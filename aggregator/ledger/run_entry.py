@@ -70,6 +70,7 @@ class RunEntry(Database):
             else:
                 self._check_same(stored, experiment, clock)
                 refuse_newer(self.folder, self.latest_version(), int(self.meta["epoch"]))
+                self._note_departures(set(stored.residents) - set(experiment.residents))
             # Leave out empty keys, so that an earlier release that does not know these keys can
             # read the run.
             self._set(experiment=experiment.model_dump_json(exclude_none=True))
@@ -125,6 +126,16 @@ class RunEntry(Database):
                 f"{self.folder} contains a run under the {self.meta['clock']} clock: choose "
                 "another --out, or the same --clock"
             )
+
+    def _note_departures(self, sites: set[str]) -> None:
+        """Record that these sites have left after the newest version. A replay must forget them at
+        the same version as the run.
+        """
+        if sites:
+            version = self.latest_version()
+            departures = self.departures()
+            departures[version] = sorted(sites.union(departures.get(version, ())))
+            self._set(departures=json.dumps(departures))
 
     def _repeats_earlier_run(self) -> bool:
         """Returns whether the new run repeats a simulation that an earlier release has begun."""

@@ -12,7 +12,7 @@ import logging
 
 from fluffle.schemas import Experiment
 from fluffle.schemas.table import MayChange
-from fluffle.schemas.tables.aggregation import AggregationTable, keys_of
+from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
 from fluffle.schemas.tables.data import VALIDATION
 from fluffle.schemas.tables.device_tables import is_path
 
@@ -29,6 +29,8 @@ MAY_CHANGE = tuple(
 #: Keys of [aggregation] that ``fluffle.schemas.stored`` adds to the stored experiments of earlier
 #: releases.
 _RULES = ("averages", "byzantine_updates")
+#: The default strategies before 0.3.0, and of 0.3.0.
+_EARLIER_DEFAULTS = ("fedbuff", "paced")
 
 
 def difference_of(began: Experiment, given: Experiment) -> str | None:
@@ -70,7 +72,7 @@ def as_begun(experiment: Experiment, stored: Experiment, is_earlier: bool = Fals
         task = task.model_copy(update={"validation": share})
     table = aggregation_as_begun(experiment, stored, is_earlier)
     for key, given in experiment.aggregation:
-        if (value := getattr(table, key)) != given:
+        if (value := getattr(table, key, given)) != given:
             kept = "deltas" if value is None else value  # only ``averages`` can return to None
             _log.info(
                 f"this run still uses aggregation.{key} = {kept!r}, the value with which it began"
@@ -91,10 +93,12 @@ def aggregation_as_begun(
     """Returns the experiment's ``[aggregation]`` with the defaults with which ``stored`` began."""
     table = experiment.aggregation
     before = stored.aggregation
-    if "strategy" not in table.model_fields_set and before.strategy == "fedbuff":
-        # FedBuff was the default before 0.3.0.
-        keys = table.model_dump(exclude_unset=True)
-        return keys_of("fedbuff").model_validate({"strategy": "fedbuff", **keys})
+    if table.deadline_s is None and before.deadline_s == DEADLINE_S:
+        table = table.model_copy(update={"deadline_s": DEADLINE_S})
+    if before.strategy in _EARLIER_DEFAULTS and _names_no_strategy(experiment):
+        earlier = keys_of(before.strategy)
+        keys = table.model_dump(exclude_unset=True, include=set(earlier.model_fields))
+        return earlier.model_validate({**keys, "strategy": before.strategy})
     if before.strategy != table.strategy:
         return table
     for key in _RULES:
@@ -104,6 +108,13 @@ def aggregation_as_begun(
     if getattr(table, "averages", None) == "deltas" and getattr(before, "averages", None) is None:
         table = table.model_copy(update={"averages": None})  # the same rule
     return _as_built_in_earlier(table, stored) if is_earlier else table
+
+
+def _names_no_strategy(experiment: Experiment) -> bool:
+    """With ``[secure_aggregation]``, the default cannot be told from a user's "paced"."""
+    table = experiment.aggregation
+    is_masked_default = experiment.secure_aggregation is not None and table.strategy == "paced"
+    return is_masked_default or "strategy" not in table.model_fields_set
 
 
 def _as_built_in_earlier(table: AggregationTable, stored: Experiment) -> AggregationTable:

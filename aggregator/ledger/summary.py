@@ -13,6 +13,7 @@ from fluffle.aggregator.ledger.facts import sums
 from fluffle.aggregator.ledger.facts.absent_clients import absent_clients
 from fluffle.aggregator.ledger.facts.decline import decline_of
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
+from fluffle.aggregator.ledger.facts.imbalance import imbalance_of
 from fluffle.aggregator.ledger.facts.personal import personal
 from fluffle.aggregator.ledger.facts.privacy import privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -45,6 +46,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     fraction = now.train_fraction
     decline = decline_of(ledger)
     failed = failed_clients(ledger)
+    imbalance = imbalance_of(ledger)
     return {
         "run_id": now.run_id,
         "status": now.status,
@@ -57,6 +59,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "failures": now.failures,
         "failed_clients": [asdict(client) for client in failed],
         "absent_clients": [asdict(clients) for clients in absent_clients(ledger, failed)],
+        "imbalance": asdict(imbalance) if imbalance else None,
         "accuracy": now.metrics.get("accuracy"),
         "loss": now.metrics.get("loss"),
         "metrics": now.of_model,

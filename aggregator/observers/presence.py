@@ -1,6 +1,6 @@
 """Knows which workers and sites are present, according to the events that they send.
 
-Events may be lost or false. So events only inform people, and no decision depends on events.
+Events may be lost or false. So this module only informs people.
 """
 
 from __future__ import annotations

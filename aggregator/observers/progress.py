@@ -11,6 +11,8 @@ from collections.abc import Callable
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
 from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.strategies.balanced import memory_note
+from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.scores import decisive
 
 log = logging.getLogger(__name__)
@@ -43,6 +45,8 @@ class Progress(Observer):
             at = f"version {self._coordinator.version} after {self._clock() - self._began:.1f} s"
             log.info(f"{effect.status} at {at}; {self._counted()}")
         elif isinstance(effect, MakeVersion):
+            if effect.version == 0:
+                self._say_formula(effect.state)
             now = self._clock()
             left_out = self._left_out
             self._left_out += 1
@@ -52,6 +56,11 @@ class Progress(Observer):
                 log.info(f"version {effect.version}{more}, {how}")
                 self._last = now
                 self._left_out = 0
+
+    def _say_formula(self, state: State) -> None:
+        if note := memory_note(self._coordinator.strategy, state):
+            # This module's logger is off beside a live display, but this line must show.
+            logging.getLogger(memory_note.__module__).info(note)
 
     def _counted(self) -> str:
         """Returns the number of counted updates, and the newest accuracy or loss."""

@@ -23,12 +23,10 @@ A *lap* is the time of one training: T + 1/2 versions. If the model moves in the
 two laps, the gain rises. If the model turns, it swings or has arrived, and the gain falls.
 
 Values that are not trained (batch-norm statistics) are averaged with the weights w_i.
-benchmarks/defaults compares the strategy with synchronous rounds.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from statistics import fmean
@@ -38,7 +36,6 @@ import numpy as np
 
 from fluffle.aggregator.strategies.base import Parameters, State, Strategy, Summing, model_of
 from fluffle.aggregator.strategies.fedbuff import FedBuff
-from fluffle.aggregator.strategies.fold import Sum
 from fluffle.aggregator.strategies.operations import (
     Plain,
     add_all_to_buffer,
@@ -50,7 +47,7 @@ from fluffle.aggregator.strategies.operations import (
 )
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.staleness import constant
-from fluffle.aggregator.strategies.trail import Trail, dot, sample
+from fluffle.aggregator.strategies.trail import Trail, part_ahead, sample
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
 
 #: A gain of 1 moves the model as fast as synchronous rounds do.
@@ -59,8 +56,6 @@ MAX_GAIN = 2.0
 #: The limit without a_i. Above pi / 2, a model whose clients reach their optimum in one training
 #: then swings more and more.
 MAX_GAIN_UNSEEN = 1.4
-#: The cosine between two laps at which the gain stays the same.
-STRAIGHT = 0.3
 #: Updates that are more than this many times as stale as usual count less.
 FAR = 4.0
 
@@ -109,10 +104,10 @@ class Paced(Plain, Summing):
         names = model_of(state).keys()
         rows = []
         for update, staleness in updates:
-            weight = self._share(pace, staleness) * (update.examples if self.sees_updates else 1)
+            weight = self.share(pace, staleness) * (update.examples if self.sees_updates else 1)
             ahead = 1.0
             if self.sees_updates and staleness:
-                ahead = _part_ahead(sample(update.tensors, names), trail.way_since(staleness))
+                ahead = part_ahead(sample(update.tensors, names), trail.way_since(staleness))
             rows.append((weight * ahead, weight, update.tensors))
         note_stalenesses(state, [staleness for _, staleness in updates])
         return add_all_to_buffer(state, rows)
@@ -129,7 +124,7 @@ class Paced(Plain, Summing):
 
         trail = Trail.of(state)
         if pace.lap_versions >= delay + 0.5:
-            gain = _next_gain(trail, pace)
+            gain = pace.gain * trail.straightness(pace.lap_versions)
             pace = replace(pace, gain=min(self._max_gain, max(MIN_GAIN, gain)), lap_versions=0.0)
 
         divisor = weight
@@ -158,7 +153,7 @@ class Paced(Plain, Summing):
         """Returns the staleness above which an update is unusually old."""
         return FAR * (1 + max(pace.staleness, self._full_staleness(pace))) - 1
 
-    def _share(self, pace: Pace, staleness: int) -> float:
+    def share(self, pace: Pace, staleness: int) -> float:
         """Returns the factor of an update's examples in its weight."""
         if not self._shows_duration(pace, staleness):
             return 1.0
@@ -189,25 +184,24 @@ def _with_buffer(pace: Pace, weight: float, updates: int) -> Pace:
     )
 
 
-def _part_ahead(delta: Sum, way: Sum) -> float:
-    """Returns a_i: the part of a delta that remains after the model has gone this way."""
-    square = dot(delta, delta)
-    gone = dot(way, delta) / square if square else 0.0
-    return 1 - min(1.0, gone) if gone > 0 else 1.0
+class PacedKeys(Parameters):
+    """What the tables of paced and balanced have in common."""
+
+    def default_quorum(self, clients: int) -> int:
+        """Returns a fifth of the clients, so that 100 versions are as much work as 20 rounds."""
+        return max(super().default_quorum(clients), clients // 5)
+
+    def paced(self, experiment: Experiment) -> Paced:
+        """Returns the strategy paced for a run in concurrent mode."""
+        clients = 1 if experiment.max_staleness == 0 else experiment.in_flight
+        waiting = experiment.everybody - experiment.in_flight
+        # The noise of [privacy] hides an update only if the update's weight is at most 1, and a
+        # masked update has no direction.
+        is_hidden = bool(experiment.privacy or experiment.secure_aggregation)
+        return Paced(clients, experiment.quorum, max(0, waiting), sees_updates=not is_hidden)
 
 
-def _next_gain(trail: Trail, pace: Pace) -> float:
-    """Returns the gain after a lap, from the angle between this lap and the one before it."""
-    lap = trail.way_since(pace.lap_versions)
-    earlier_lap = trail.way_since(2 * pace.lap_versions) - lap
-    lengths = math.sqrt(dot(lap, lap)) * math.sqrt(dot(earlier_lap, earlier_lap))
-    if not 0 < lengths < math.inf:
-        return pace.gain
-    cosine = dot(lap, earlier_lap) / lengths
-    return pace.gain * (1 + (cosine - STRAIGHT) / 2)
-
-
-class PacedParameters(Parameters):
+class PacedParameters(PacedKeys):
     """Take a step along the mean update. The more clients train at the same time, the shorter the
     step is, so that the model converges with any number of clients.
     """
@@ -217,17 +211,8 @@ class PacedParameters(Parameters):
 
     strategy: Literal["paced"] = "paced"
 
-    def default_quorum(self, clients: int) -> int:
-        """Returns a fifth of the clients, so that 100 versions are as much work as 20 rounds."""
-        return max(super().default_quorum(clients), clients // 5)
-
     def make(self, experiment: Experiment) -> Strategy:
         """Make the strategy. Cohorts have no staleness, so their steps are whole mean deltas."""
         if experiment.participation.mode == "cohort":
             return FedBuff(Sgd(1.0), constant)
-        clients = 1 if experiment.max_staleness == 0 else experiment.in_flight
-        waiting = experiment.everybody - experiment.in_flight
-        # The noise of [privacy] hides an update only if the update's weight is at most 1, and a
-        # masked update has no direction.
-        is_hidden = bool(experiment.privacy or experiment.secure_aggregation)
-        return Paced(clients, experiment.quorum, max(0, waiting), sees_updates=not is_hidden)
+        return self.paced(experiment)

@@ -37,7 +37,8 @@ def instability(experiment: Experiment, at_once: int) -> str | None:
     else:
         remedy = f"aggregation.quorum = {quorum} or more"
     if experiment.privacy is None:  # paced has a larger default quorum, which costs more epsilon
-        remedy += ", or aggregation.strategy = 'paced'"
+        safe = "paced" if experiment.secure_aggregation else "balanced"
+        remedy += f", or aggregation.strategy = '{safe}'"
     return (
         f"With {at_once} clients at the same time and a quorum of {experiment.quorum}, "
         f"{table.strategy} adds up {steps:.1f} steps towards the same point, so the training can "

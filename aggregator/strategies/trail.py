@@ -23,6 +23,8 @@ WATCHED_VALUES = 1024
 _FEWEST = 4
 #: A prime. Its multiples reach all rows and columns of a tensor, whatever the tensor's shape is.
 _STRIDE = 2_147_483_647
+#: The cosine between two laps at which a gain stays the same.
+STRAIGHT = 0.3
 
 _VERSIONS = "server/trail/versions"
 _POINTS = "server/trail/points"
@@ -59,6 +61,12 @@ class Trail:
         points = np.vstack([self.points[kept], sample(model, model)])
         return Trail(np.append(self.versions[kept], now), points)
 
+    def ending_at(self, model: Tensors) -> Trail:
+        """Returns the trail with these weights as the present version. A wrapper may have changed
+        the weights that the strategy made.
+        """
+        return Trail(self.versions, np.vstack([self.points[:-1], sample(model, model)]))
+
     def way_since(self, age: float) -> Sum:
         """Returns the way from the model of ``age`` versions ago to the present one. Between two
         known versions, the path is taken to be straight.
@@ -73,6 +81,25 @@ class Trail:
             )
         way: Sum = self.points[-1] - start
         return way
+
+    def straightness(self, lap_versions: float) -> float:
+        """Returns the factor for a gain: above 1 if the last two laps have about the same
+        direction, and below 1 if the model has turned.
+        """
+        lap = self.way_since(lap_versions)
+        earlier_lap = self.way_since(2 * lap_versions) - lap
+        lengths = math.sqrt(dot(lap, lap)) * math.sqrt(dot(earlier_lap, earlier_lap))
+        if not 0 < lengths < math.inf:
+            return 1.0
+        cosine = dot(lap, earlier_lap) / lengths
+        return 1 + (cosine - STRAIGHT) / 2
+
+
+def part_ahead(delta: Sum, way: Sum) -> float:
+    """Returns the part of a delta that remains after the model has gone this way."""
+    square = dot(delta, delta)
+    gone = dot(way, delta) / square if square else 0.0
+    return 1 - min(1.0, gone) if gone > 0 else 1.0
 
 
 def sample(tensors: Tensors, names: Iterable[str]) -> Sum:

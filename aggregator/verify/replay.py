@@ -24,6 +24,7 @@ from fluffle.aggregator.ledger.facts.privacy import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.record import arithmetic
+from fluffle.aggregator.strategies.balanced import without_sites
 from fluffle.aggregator.strategies.base import (
     State,
     Strategy,
@@ -154,6 +155,7 @@ def _replay(
 ) -> None:
     state: State = {}
     facts = ledger.optional_facts()
+    departures = ledger.departures()
     versions = ledger.query(
         "SELECT version, weights_sha256, file, elapsed_s FROM versions ORDER BY version"
     )
@@ -166,6 +168,7 @@ def _replay(
                 _compare(ledger, done, version, sha256, file, model_of(strategy.init(given)))
         else:
             state = _folded(strategy, state, updates, experiment)
+            state = without_sites(state, departures.get(version - 1, ()))
             state = with_evaluations(strategy, state, ledger.heard(version))
             state = step_at(strategy, state, elapsed_s)
         _compare(ledger, done, version, sha256, file, model_of(state))

@@ -26,6 +26,11 @@ from fluffle.schemas.table import (
 if TYPE_CHECKING:
     from fluffle.schemas.experiment import Experiment
 
+#: The strategy of an experiment that names none, unless ``default_strategy`` says otherwise.
+DEFAULT = "balanced"
+#: The default of ``deadline_s``.
+DEADLINE_S = 10.0
+
 
 def _is_raised(before: int | None, now: int | None) -> bool:
     """Returns whether the new limit is higher than the old one, or there is no limit any more. A
@@ -48,12 +53,12 @@ class AggregationTable(Table):
     of_everybody: ClassVar[bool] = False
 
     #: A strategy of docs/strategies.md or of an installed package, or FILE.py:Class beside the
-    #: experiment file. Default: paced; but fedbuff for cohorts, with [privacy], or if you set one
-    #: of fedbuff's own keys.
-    strategy: str = "paced"
+    #: experiment file. Default: balanced; but paced with [secure_aggregation], and fedbuff for
+    #: cohorts, with [privacy], or if you set one of fedbuff's own keys.
+    strategy: str = DEFAULT
     #: The number of updates that closes the buffer (K). Default: 1 for fedasync and ringmaster, the
-    #: cohort's size in cohort mode, else 3. For paced, a fifth of the clients that train at the
-    #: same time if that is more than 3.
+    #: cohort's size in cohort mode, else 3. For balanced and paced, a fifth of the clients that
+    #: train at the same time if that is more than 3.
     quorum: int | None = Field(None, ge=1)
     #: What closes the buffer. updates: the number of updates reaches the quorum. clients: the same,
     #: but several updates of one client count as one. examples: the number of training examples of
@@ -64,8 +69,9 @@ class AggregationTable(Table):
     #: number of examples that closes the buffer.
     trigger_parameters: KeywordArguments | None = None
     #: The buffer closes this many seconds after the last version, even if the quorum is not
-    #: reached.
-    deadline_s: Positive = 10.0
+    #: reached. If a run with cohorts does not set this key, a round also waits for all clients that
+    #: are still training.
+    deadline_s: Positive | None = DEADLINE_S
     #: What to do if the deadline passes before the quorum is reached. step: make a version if at
     #: least min_updates updates have arrived, else extend. extend: wait for another deadline.
     #: abort: end the run.
@@ -171,22 +177,36 @@ def own_keys(table: type[AggregationTable]) -> list[str]:
     return [name for name in table.model_fields if name not in AggregationTable.model_fields]
 
 
-def keeps_fedbuff(document: Mapping[str, Any]) -> bool:
-    """Returns whether an experiment that names no strategy gets fedbuff instead of paced.
-
-    Cohorts have no staleness to follow, the noise of [privacy] is chosen for whole steps, and a key
-    of FedBuff's formula asks for this formula.
+def with_defaults(document: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns an experiment's tables with the defaults of ``[aggregation]`` that depend on other
+    keys.
     """
     table = document.get("aggregation", {})
-    if not isinstance(table, Mapping) or "strategy" in table:
-        return False
     participation = document.get("participation")
     if isinstance(participation, Mapping):
-        mode = participation.get("mode")
+        is_cohort = participation.get("mode") == "cohort"
     else:
-        mode = getattr(participation, "mode", None)
+        is_cohort = getattr(participation, "mode", None) == "cohort"
+    if isinstance(table, AggregationTable):
+        if is_cohort and "deadline_s" not in table.model_fields_set:
+            table = table.model_copy(update={"deadline_s": None})
+    elif isinstance(table, Mapping):
+        if is_cohort:
+            table = {"deadline_s": None, **table}
+        if "strategy" not in table and (name := _default_strategy(document, is_cohort)) != DEFAULT:
+            table = {"strategy": name, **table}
+    return {**document, "aggregation": table}
+
+
+def _default_strategy(document: Mapping[str, Any], is_cohort: bool) -> str:
+    """Cohorts have no staleness to follow, the noise of [privacy] is chosen for whole steps, and a
+    key of FedBuff's formula asks for this formula. A masked update cannot be remembered.
+    """
+    table = document.get("aggregation", {})
     has_formula_key = any(key in table for key in own_keys(keys_of("fedbuff")))
-    return mode == "cohort" or document.get("privacy") is not None or has_formula_key
+    if is_cohort or document.get("privacy") is not None or has_formula_key:
+        return "fedbuff"
+    return DEFAULT if document.get("secure_aggregation") is None else "paced"
 
 
 def of_strategy(value: Any, info: ValidationInfo) -> Any:
@@ -197,7 +217,7 @@ def of_strategy(value: Any, info: ValidationInfo) -> Any:
     """
     if not isinstance(value, Mapping):
         return value
-    name = value.get("strategy", "paced")
+    name = value.get("strategy", DEFAULT)
     if not isinstance(name, str):
         return value
     table = keys_of(name)

@@ -88,6 +88,7 @@ def run(
     from fluffle.base.tracebacks import noting_failures
     from fluffle.monitor.decline import decline_in, decline_warning
     from fluffle.monitor.display import Display
+    from fluffle.monitor.participation import participation_warnings
 
     warn_of_missing()
     resolved = resolve(source, overrides, None if code is None else Path(code))
@@ -132,8 +133,9 @@ def run(
         raise Stopped(made)
     if summary["status"] == "failed":
         raise UserError(f"The run failed: {summary['detail']}") from failures.first
-    if warning := decline_warning(decline_in(summary), made.folder):
-        with logs.as_python_warnings():
+    decline = decline_warning(decline_in(summary), made.folder)
+    with logs.as_python_warnings():
+        for warning in filter(None, [*participation_warnings(summary), decline]):
             _log.warning("%s", warning)
     return made
 

@@ -110,7 +110,7 @@ class Federation:
         """What was answered. FedFix makes a version of it when its time has come."""
         self.settle()
         if self.experiment.aggregation.strategy == "fedfix":
-            self.wait(self.experiment.aggregation.deadline_s)
+            self.wait(self.experiment.deadline_s)
 
     def update(self, turn: Assignment) -> ClientUpdate:
         """What this turn's client sends, trained from the version of the day it was chosen."""

@@ -28,7 +28,9 @@ def test_every_experiment_of_the_first_release_is_read(tmp_path: Path) -> None:
         document = json.loads(line)
         found = experiment_of(document, tmp_path, line)
         strategy = document.get("aggregation", {}).get("strategy")
-        assert found.aggregation.strategy in ([strategy] if strategy else ["paced", "fedbuff"])
+        assert found.aggregation.strategy in (
+            [strategy] if strategy else ["balanced", "paced", "fedbuff"]
+        )
 
 
 @pytest.mark.parametrize("strategy", ["krum", "multi-krum", "trimmed-mean", "median"])

@@ -32,7 +32,7 @@ def test_an_empty_file_is_mnist_with_ten_clients_and_a_quorum_of_three() -> None
     assert (experiment.task.name, experiment.task.clients) == ("mnist-mlp", 10)
     assert (experiment.experiment.seed, experiment.experiment.versions) == (42, 100)
     assert (experiment.concurrency, experiment.quorum) == (10, 3)
-    assert experiment.aggregation.strategy == "paced"
+    assert experiment.aggregation.strategy == "balanced"
     assert experiment.aggregation.deadline_s == 10
 
 

@@ -94,8 +94,9 @@ def test_twenty_clients_learn_digits_as_well_as_rounds(tmp_path, where):
 @pytest.mark.parametrize(
     ("tables", "strategy", "quorum"),
     [
-        ({}, "paced", 20),
-        ({"aggregation": {"quorum": 3}}, "paced", 3),
+        ({}, "balanced", 20),
+        ({"aggregation": {"quorum": 3}}, "balanced", 3),
+        ({"secure_aggregation": {}}, "paced", 3),
         ({"aggregation": {"strategy": "fedbuff"}}, "fedbuff", 3),
         ({"aggregation": {"staleness_a": 1.0}}, "fedbuff", 3),
         ({"aggregation": {"server_learning_rate": 0.1}}, "fedbuff", 3),
@@ -182,7 +183,7 @@ def test_a_run_of_fedbuff_continues_with_fedbuff(tmp_path, caplog):
     assert "this run still uses aggregation.strategy = 'fedbuff'" in caplog.text
     assert continued.summary["weights_sha256"] == whole.summary["weights_sha256"]
     with pytest.raises(fl.UserError, match=r"aggregation\.strategy differs"):
-        simulate(tmp_path / "run", clients=20, versions=5, strategy="paced")
+        simulate(tmp_path / "run", clients=20, versions=5, strategy="balanced")
 
 
 @pytest.mark.parametrize(

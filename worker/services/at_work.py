@@ -1,8 +1,9 @@
 """Decides which events a worker sends during its work. These events say that a training takes long,
 and that the worker is alive.
 
-These events are for people who watch a run, and may be lost. Workers do not report short trainings,
-so that thousands of workers cost the aggregator little.
+These events are for people who watch a run, and let a round wait for a slow client. They may be
+lost. Workers do not report short trainings, so that thousands of workers cost the aggregator
+little.
 """
 
 from __future__ import annotations

@@ -13,6 +13,10 @@ from fluffle.schemas.messages import client_of
 
 #: The reason of clients that ``failed_clients`` explains. All of them are named.
 FAILED = "failed"
+#: How the reason begins if clients may have had no turn.
+NOT_CHOSEN = "not chosen"
+#: The reasons of clients whose first turn came too late.
+AT_THE_END = ("still training when the run ended", "the update arrived after the last version")
 #: The number of clients that are named for each other reason.
 _NAMED = 10
 
@@ -51,23 +55,22 @@ def absent_clients(ledger: LedgerReader, failed: Sequence[FailedClient]) -> list
     known = {c for c in chain(present, reasons) if c.isdecimal() and exists(c)}
     if len(known) < pooled:
         others = (client for client in map(str, range(pooled)) if client not in known)
-        reason = "not chosen, or not available"
+        reason = f"{NOT_CHOSEN}, or not available"
         if "unfinished" not in ledger.meta:
-            reason = "not chosen, not available, or still training"
+            reason = f"{NOT_CHOSEN}, not available, or still training"
         groups[reason] = AbsentClients(reason, pooled - len(known), [*islice(others, _NAMED)])
     return [*groups.values()]
 
 
 def _reasons(ledger: LedgerReader) -> dict[str, str]:
     """Returns what the ledger knows about turns that did not count. A later line says more."""
-    reasons = dict.fromkeys(
-        ledger.meta.get("unfinished", "").split(), "still training when the run ended"
-    )
+    still_training, after_the_end = AT_THE_END
+    reasons = dict.fromkeys(ledger.meta.get("unfinished", "").split(), still_training)
     for (client,) in ledger.query("SELECT DISTINCT client FROM dropouts"):
         reasons[client] = "dropped out: no update arrived in time"
     unused = "SELECT DISTINCT client FROM updates WHERE disposition != 'counted'"
     for (client,) in ledger.query(unused):
-        reasons[client] = "the update arrived after the last version"
+        reasons[client] = after_the_end
     run_id = ledger.meta["run_id"]
     for update_id, reason in ledger.query("SELECT message_id, reason FROM rejections ORDER BY at"):
         if reason in OF_THEIR_TIME and (client := client_of(run_id, update_id)):

@@ -154,7 +154,8 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fluffle.monitor.display import failed_client_rows, print_in_two_columns, with_detail
+    from fluffle.monitor.display import print_in_two_columns, with_detail
+    from fluffle.monitor.participation import failed_client_rows
     from fluffle.monitor.standstill import why_rejected
 
     rejected = sum(run["updates_rejected"].values())

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections import deque
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TextIO
@@ -19,7 +19,6 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from fluffle.aggregator.ledger.facts.absent_clients import FAILED
 from fluffle.aggregator.observers import progress
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base import logs
@@ -29,6 +28,7 @@ from fluffle.base.sizes import MB, human_bytes
 from fluffle.base.terminal import ALIKE
 from fluffle.monitor.decline import decline_in, decline_warning
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
+from fluffle.monitor.participation import participation_rows
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import CLIENT, GLOBAL, PERSONAL
 
@@ -37,9 +37,6 @@ _log = logging.getLogger(__name__)
 _LINE_EVERY_S = 10.0
 #: Rates are averages over this time, in seconds.
 _WINDOW_S = 15.0
-#: A summary gives the reasons of so many failed clients, and the names of so many others.
-_EXPLAINED_CLIENTS = 3
-_NAMED_CLIENTS = 20
 _LACKING = "the global model, in which the weights of weights.keep are untrained"
 
 
@@ -201,14 +198,11 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
     peak = summary.get("peak_rss_mb")  # only the process that worked on the run has measured it
     kept = summary.get("kept_updates")
     made = [folder / name for name in ("model.keras", "model.safetensors", "model.npz")]
-    absent = summary.get("absent_clients") or []
-    always_failed = {name for one in absent if one["reason"] == FAILED for name in one["clients"]}
     rows = [
         ("status", with_detail(summary)),
         ("versions", str(summary["versions"])),
         ("updates", f"{summary['updates_counted']} counted, {lost}"),
-        *failed_client_rows(summary.get("failed_clients") or [], always_failed),
-        *_absent_client_rows([one for one in absent if one["reason"] != FAILED]),
+        *participation_rows(summary),
         *(readable(summary["metrics"]) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
         ("warning", decline_warning(decline_in(summary), folder)),
@@ -230,37 +224,6 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
 def _lacks_own_models(summary: Mapping[str, Any]) -> bool:
     """Returns whether clients keep weights, but none has measured its own model."""
     return bool(summary.get("keeps_weights") and summary["metrics"] and not summary["personal"])
-
-
-def _absent_client_rows(absent: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
-    """Returns a row for each reason why clients have no update in any version."""
-    lines = []
-    for group in absent:
-        noun = "client" if group["count"] == 1 else "clients"
-        unnamed = group["count"] - len(group["clients"])
-        more = f" and {unnamed:,} more" if unnamed else ""
-        lines.append(f"{noun} {', '.join(group['clients'])}{more}: {group['reason']}")
-    return [("" if at else "never counted", line) for at, line in enumerate(lines)]
-
-
-def failed_client_rows(
-    failed: Sequence[Mapping[str, Any]], never_counted: Container[str] = ()
-) -> list[tuple[str, str]]:
-    """Returns rows that name the clients without usable updates, from ``failed_clients`` of a
-    summary. The first clients get a row each, with the reason.
-    """
-
-    def named(entry: Mapping[str, Any]) -> str:
-        mark = ", never counted" if entry["client"] in never_counted else ""
-        return f"{entry['client']} ({entry['times']} ×{mark})"
-
-    lines = [f"client {named(entry)}: {entry['reason']}" for entry in failed[:_EXPLAINED_CLIENTS]]
-    others = [named(entry) for entry in failed[_EXPLAINED_CLIENTS:]]
-    if len(others) > _NAMED_CLIENTS:
-        others[_NAMED_CLIENTS:] = [f"and {len(others) - _NAMED_CLIENTS} more"]
-    if others:
-        lines.append(f"also {', '.join(others)}")
-    return [("" if at else "failed", line) for at, line in enumerate(lines)]
 
 
 def with_detail(found: Mapping[str, Any]) -> str:

@@ -125,11 +125,13 @@ class Clients:
         submit: Callable[[Message], None],
         lost: Callable[[str, int, int], None],
         meanwhile: Callable[[], None],
+        at_work: Callable[[str, float], None],
     ) -> None:
         """patience_s: an assignment expires after this time in its queue.
         lost: a function that is called for each turn without an update, with the reason, and with
             the numbers of bytes that the client sent and received.
         meanwhile: a function that is called before the run waits for a training.
+        at_work: a function that is told until when a client works on its turn.
         """
         self._events = events
         self._pool = trainings.pool
@@ -139,6 +141,7 @@ class Clients:
         self._submit = submit
         self._tell_lost = lost
         self._meanwhile = meanwhile
+        self._at_work = at_work
         self._devices = SimulatedDevices()
         self.trainings = trainings
         self._counts = PerPlan(_counting)
@@ -303,6 +306,7 @@ class Clients:
             examples=examples,
             at=turn.at,
         )
+        self._tell_end(client, outcome)
         self._log.note("start", client=client, turn=number, version=model.version)
 
     def _bytes_of(self, model: GlobalModel) -> tuple[int, int]:
@@ -359,6 +363,11 @@ class Clients:
             self._free_at[turn.assignment.client] = (
                 turn.at + outcome.upload_s(upload) + outcome.pause_s
             )
+            self._tell_end(turn.assignment.client, outcome)
+
+    def _tell_end(self, client: str, outcome: DeviceOutcome) -> None:
+        # The answer's time is a sum in another order, so it can be later by a rounding error.
+        self._at_work(client, self._free_at[client] - outcome.pause_s + 1e-6)
 
     def _answer(self, turn: InFlight, step: Submit | Report) -> None:
         answer: ClientUpdate | ClientFailed

@@ -147,6 +147,7 @@ class VirtualRun:
             submit=self._port.submit,
             lost=self.service.record_lost,
             meanwhile=self._meanwhile,
+            at_work=self._at_work,
         )
         self._evaluations = Evaluations(
             self._events,
@@ -225,6 +226,10 @@ class VirtualRun:
         self._event_log.write()
         if self.service.coordinator is not None:
             self.service.coordinator.buffer.sum_up()
+
+    def _at_work(self, client: str, until: float) -> None:
+        if self.service.coordinator is not None:
+            self.service.coordinator.turns.still_training(client, until)
 
     def _pump(self) -> bool:
         """Let the services do one step of their work. Returns False if nothing is due."""

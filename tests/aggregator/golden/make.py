@@ -452,6 +452,75 @@ OPTIMIZERS = {
 }
 
 
+def on_trail(trail, version):
+    """The model of a version, between the nearest two of those that the server keeps."""
+
+    def is_kept(version):
+        age = max(2, max(trail) - version)
+        return version % 2 ** (math.floor(math.log2(age)) - 1) == 0
+
+    version = max(0, version)
+    before = max(v for v in trail if is_kept(v) and v <= version)
+    after = min(v for v in trail if is_kept(v) and v >= version)
+    part = (version - before) / (after - before or 1)
+    return [a + part * (b - a) for a, b in zip(trail[before], trail[after], strict=True)]
+
+
+def balanced(table, model, buffer, memory):
+    """x <- x + eta sum_i p_i a_i Delta_i + sum_buffer c_i (a_i Delta_i - a'_i Delta'_i), in a story
+    whose clients answer in turn, with deltas of usual lengths.
+    """
+    keys = [key for key in model if key.startswith("trainable/")]
+    x = [v for key in keys for v in model[key]]
+    p = memory.setdefault("course", {"t": 0, "E": 0, "lap": 0, "gain": 3, "trail": {}, "last": {}})
+    p["trail"][p["t"]] = x
+    earlier = dict(p["last"])
+    for u in buffer:
+        period = u["staleness"] + 1
+        if old := earlier.get(u["client"]):
+            period = max(period, min(p["t"] - old["t"], 4 * old["period"]), 0.7 * old["period"])
+        base = on_trail(p["trail"], p["t"] - u["staleness"])
+        p["last"][u["client"]] = {**u, "t": p["t"], "E": p["E"], "period": period, "base": base}
+    last = list(p["last"].values())
+    n = sum(u["examples"] for u in last)
+
+    def ahead(u):
+        delta = [d for key in keys for d in u["sent"][key]]
+        gone = sum((a - b) * d for a, b, d in zip(x, u["base"], delta, strict=True))
+        return min(1, max(0, 1 - gone / sum(d * d for d in delta)))
+
+    def age(u):
+        uncorrected = max(0, 1 - 0.3 * n / (u["examples"] * p["gain"]))
+        return u["staleness"] + 0.5 + uncorrected * (u["period"] - 1) / 2
+
+    at_first = min((CLIENTS - len(last)) / len(buffer), CLIENTS / (p["t"] + 1))
+    delay = max(sum(u["examples"] / n * age(u) for u in last), at_first)
+    if p["lap"] >= delay:
+        first, second = (on_trail(p["trail"], p["t"] - laps * p["lap"]) for laps in (2, 1))
+        if first != second:
+            a, b = math.dist(first, second), math.dist(second, x)
+            cosine = (math.dist(first, x) ** 2 - a * a - b * b) / (2 * a * b)
+            p["gain"] = min(3, max(1, p["gain"] * (1 + (cosine - 0.3) / 2)))
+        p["lap"] = 0
+    eta = min(1, p["gain"] / delay)
+    terms = [(eta * u["examples"] / n * ahead(u), u) for u in last]
+    for new in (p["last"][u["client"]] for u in buffer if u["client"] in earlier):
+        old = earlier[new["client"]]
+        c = min(0.3, new["examples"] / n * max(0, p["E"] - old["E"] - eta))
+        terms += [(c * ahead(new), new), (-c * ahead(old), old)]
+    p["t"] += 1
+    p["lap"] += 1
+    p["E"] += eta
+    following = {}
+    for key, values in model.items():
+        if key.startswith("non_trainable/"):
+            following[key] = mean_values(table, last, [u["examples"] for u in last], key)
+        else:
+            total = sum_of_deltas(table, [u for _, u in terms], [f for f, _ in terms], key)
+            following[key] = [v + d for v, d in zip(values, total, strict=True)]
+    return following
+
+
 def paced(table, model, buffer, memory):
     """x <- x + sum_i w_i a_i Delta_i / max(sum_i w_i, W (T + 1/2 + 1/K) / gain)"""
     x = [v for key in model if key.startswith("trainable/") for v in model[key]]
@@ -459,17 +528,8 @@ def paced(table, model, buffer, memory):
     p = memory.setdefault("pace", start)
     p["trail"][p["t"]] = x
 
-    def is_kept(version):
-        age = max(2, p["t"] - version)
-        return version % 2 ** (math.floor(math.log2(age)) - 1) == 0
-
     def at(version):
-        version = max(0, version)
-        before = max(v for v in p["trail"] if is_kept(v) and v <= version)
-        after = min(v for v in p["trail"] if is_kept(v) and v >= version)
-        part = (version - before) / (after - before or 1)
-        ends = zip(p["trail"][before], p["trail"][after], strict=True)
-        return [a + part * (b - a) for a, b in ends]
+        return on_trail(p["trail"], version)
 
     def ahead(update):
         keys = [key for key in model if key.startswith("trainable/")]
@@ -523,6 +583,7 @@ def paced(table, model, buffer, memory):
 
 
 RULES = {
+    "balanced": balanced,
     "paced": paced,
     "fedavg": fedavg,
     "fedbuff": fedbuff,
@@ -601,6 +662,8 @@ def story(name, table, arrivals, bad=(), mode=None):
                 "mifa",
             ):  # with 5 clients of 10, one twice in a buffer at times
                 update["client"] = str(rng.randrange(5))
+            if table["strategy"] == "balanced":
+                update["client"] = str(sum("update" in event for event in events) % 5)
             events.append({"update": {**update, "tensors": sent}})
             if table["strategy"] == "ringmaster" and staleness >= table["delay_threshold"]:
                 continue
@@ -669,6 +732,7 @@ def main():
         story(f"fedbuff-{name}", table, BUFFERS)
     table = {"strategy": "ringmaster", "delay_threshold": 3, "server_learning_rate": 0.5}
     story("paced", {"strategy": "paced"}, [*BUFFERS, *BUFFERS, *BUFFERS, [20, 1, 2], *BUFFERS])
+    story("balanced", {"strategy": "balanced"}, BUFFERS * 4)
     story("ringmaster", table, THRESHOLD)
     story("rennala", {"strategy": "rennala", "server_learning_rate": 0.5}, IGNORED)
     for name, parameters in {"ca2fl": fresh, "ca2fl-stale": half}.items():

@@ -46,6 +46,7 @@ _OURS: Mapping[str, tuple[str, Mapping[str, tuple[str, ...]]]] = {
 }
 #: Strategies for asynchronous training. All other strategies train cohorts.
 _ASYNCHRONOUS = {
+    "balanced",
     "paced",
     "fedbuff",
     "fedasync",

@@ -1,0 +1,147 @@
+"""What the strategy ``balanced`` remembers of each client, and where a state has it.
+
+cache/<entry>/…       the client's last update, with its ``Note`` and two samples
+buffer/new/<entry>/…  the mean of the client's updates in the open buffer
+server/gone/<entry>   a site that has left the run, until the next version forgets it
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import astuple, dataclass, field
+
+import numpy as np
+
+from fluffle.aggregator.strategies.base import State, model_of
+from fluffle.aggregator.strategies.ca2fl import entry_of
+from fluffle.aggregator.strategies.fold import Sum, cast_like
+from fluffle.aggregator.strategies.operations import is_exact
+from fluffle.aggregator.strategies.trail import WATCHED_VALUES
+from fluffle.schemas import ClientUpdate, Tensors
+
+#: The size of an entry's two samples.
+SAMPLE_BYTES = 2 * 8 * WATCHED_VALUES
+
+_CACHE = "cache/"
+_NEW = "buffer/new/"
+_GONE = "server/gone/"
+_NOTE = "note"
+_DELTA = "sample"
+_BASE = "base"
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """The facts of a client's last update."""
+
+    #: 0 if the client is forgotten.
+    examples: float
+    staleness: float
+    #: The first version with this update, and the sum of all steps before this version.
+    version: float
+    progress: float
+    #: The usual number of versions between two updates of the client.
+    period: float
+    #: The L2 norm of the delta.
+    length: float
+
+
+@dataclass(frozen=True, slots=True)
+class LastDelta:
+    """A client's entry. Without tensors, the entry does not move the model."""
+
+    note: Note
+    tensors: Tensors = field(default_factory=dict)
+    #: Samples of the delta, and of the version from which the client trained.
+    sample: Sum = field(default_factory=lambda: np.zeros(0))
+    base: Sum = field(default_factory=lambda: np.zeros(0))
+
+    def state(self, entry: str) -> State:
+        """Returns the entry as arrays of a strategy's state."""
+        arrays = {_NOTE: np.array(astuple(self.note)), _DELTA: self.sample, _BASE: self.base}
+        return {f"{_CACHE}{entry}/{key}": a for key, a in (self.tensors | arrays).items()}
+
+
+@dataclass(frozen=True, slots=True)
+class NewDelta:
+    """The mean of a client's updates in the open buffer, with the facts of the newest one."""
+
+    tensors: Tensors
+    examples: float
+    staleness: float
+    updates: float
+
+
+def last_deltas(state: State) -> dict[str, LastDelta]:
+    """Returns the entries of all clients that have counted."""
+    found = {}
+    for entry, arrays in _by_entry(state, _CACHE).items():
+        note = Note(*arrays.pop(_NOTE).tolist())
+        sample = np.asarray(arrays.pop(_DELTA), np.float64)
+        base = np.asarray(arrays.pop(_BASE), np.float64)
+        found[entry] = LastDelta(note, arrays, sample, base)
+    return found
+
+
+def with_entries(state: State, changed: dict[str, LastDelta]) -> State:
+    """Returns the arrays of all entries, with these entries replaced. The other arrays stay the
+    same objects, so the ledger does not write them again.
+    """
+    arrays = {
+        key: array
+        for key, array in state.items()
+        if key.startswith(_CACHE) and key.split("/")[1] not in changed
+    }
+    for entry, last in changed.items():
+        arrays |= last.state(entry)
+    return arrays
+
+
+def add_new(state: State, update: ClientUpdate, staleness: int) -> State:
+    """Add an update to the open buffer. Integers and booleans come from the newest update."""
+    prefix = f"{_NEW}{entry_of(update.client)}/"
+    updates = 1.0 + (float(state[prefix + _NOTE][-1]) if prefix + _NOTE in state else 0.0)
+    for key in model_of(state):
+        array = update.tensors[key]
+        if updates == 1 or is_exact(key, array):
+            state[prefix + key] = array.copy()  # a view would keep the whole message in memory
+        else:
+            mean = np.asarray(state[prefix + key], np.float64)
+            change = np.asarray(array, np.float64) - mean
+            state[prefix + key] = cast_like(mean + change / updates, array)
+    state[prefix + _NOTE] = np.array([update.examples, staleness, updates], np.float64)
+    return state
+
+
+def new_deltas(state: State) -> dict[str, NewDelta]:
+    """Returns what each client has in the open buffer."""
+    found = {}
+    for entry, arrays in _by_entry(state, _NEW).items():
+        examples, staleness, updates = arrays.pop(_NOTE).tolist()
+        found[entry] = NewDelta(arrays, examples, staleness, updates)
+    return found
+
+
+def with_gone(state: State, sites: Iterable[str]) -> State:
+    """Returns a state whose next version forgets those of these sites that it remembers."""
+    known = _by_entry(state, _CACHE).keys() | _by_entry(state, _NEW).keys()
+    entries = known & set(map(entry_of, sites))
+    return state | {_GONE + entry: np.array(True) for entry in entries}
+
+
+def take_gone(state: State) -> set[str]:
+    """Remove the marks of ``with_gone`` from the state. Returns their entries."""
+    keys = [key for key in state if key.startswith(_GONE)]
+    for key in keys:
+        del state[key]
+    return {key.removeprefix(_GONE) for key in keys}
+
+
+def _by_entry(state: State, prefix: str) -> dict[str, Tensors]:
+    """Returns the arrays of each entry, in an order that does not depend on a restart."""
+    entries: dict[str, Tensors] = {}
+    for key, array in state.items():
+        if key.startswith(prefix):
+            entry, _, name = key[len(prefix) :].partition("/")
+            entries.setdefault(entry, {})[name] = array
+    return dict(sorted(entries.items()))

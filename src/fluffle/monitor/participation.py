@@ -1,0 +1,72 @@
+"""Tells users which clients have counted too little or not at all, from a run's summary."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from typing import Any
+
+from fluffle.aggregator.ledger.facts.absent_clients import AT_THE_END, FAILED, NOT_CHOSEN
+from fluffle.aggregator.ledger.facts.imbalance import Imbalance
+
+#: A summary gives the reasons of so many failed clients, and the names of so many others.
+_EXPLAINED_CLIENTS = 3
+_NAMED_CLIENTS = 20
+
+
+def participation_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Returns the rows of the summary that name clients."""
+    absent = summary.get("absent_clients") or []
+    always_failed = {name for one in absent if one["reason"] == FAILED for name in one["clients"]}
+    imbalance = summary.get("imbalance")
+    return [
+        *failed_client_rows(summary.get("failed_clients") or [], always_failed),
+        *_absent_client_rows([one for one in absent if one["reason"] != FAILED]),
+        *([("weights", str(Imbalance(**imbalance)))] if imbalance else []),
+    ]
+
+
+def participation_warnings(summary: Mapping[str, Any]) -> list[str]:
+    """Returns the same as warnings. A run that samples from many clients is not meant to reach all
+    of them, so these are left out.
+    """
+    absent = summary.get("absent_clients") or []
+    if any(one["reason"].startswith(NOT_CHOSEN) for one in absent):
+        absent = [one for one in absent if not one["reason"].startswith((NOT_CHOSEN, *AT_THE_END))]
+    warnings: list[str] = []
+    for label, line in participation_rows({**summary, "absent_clients": absent}):
+        if label:
+            warnings.append(f"{label}: {line}")
+        else:
+            warnings[-1] += f"; {line}"
+    return warnings
+
+
+def _absent_client_rows(absent: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
+    """Returns a row for each reason why clients have no update in any version."""
+    lines = []
+    for group in absent:
+        noun = "client" if group["count"] == 1 else "clients"
+        unnamed = group["count"] - len(group["clients"])
+        more = f" and {unnamed:,} more" if unnamed else ""
+        lines.append(f"{noun} {', '.join(group['clients'])}{more}: {group['reason']}")
+    return [("" if at else "never counted", line) for at, line in enumerate(lines)]
+
+
+def failed_client_rows(
+    failed: Sequence[Mapping[str, Any]], never_counted: Container[str] = ()
+) -> list[tuple[str, str]]:
+    """Returns rows that name the clients without usable updates, from ``failed_clients`` of a
+    summary. The first clients get a row each, with the reason.
+    """
+
+    def named(entry: Mapping[str, Any]) -> str:
+        mark = ", never counted" if entry["client"] in never_counted else ""
+        return f"{entry['client']} ({entry['times']} ×{mark})"
+
+    lines = [f"client {named(entry)}: {entry['reason']}" for entry in failed[:_EXPLAINED_CLIENTS]]
+    others = [named(entry) for entry in failed[_EXPLAINED_CLIENTS:]]
+    if len(others) > _NAMED_CLIENTS:
+        others[_NAMED_CLIENTS:] = [f"and {len(others) - _NAMED_CLIENTS} more"]
+    if others:
+        lines.append(f"also {', '.join(others)}")
+    return [("" if at else "failed", line) for at, line in enumerate(lines)]

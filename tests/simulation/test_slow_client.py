@@ -1,0 +1,131 @@
+"""A large client that is slow counts by its examples, or the run says that it does not."""
+
+import logging
+import time
+import warnings
+
+import numpy as np
+import pytest
+from rich.console import Console
+
+import fluffle as fl
+from fluffle.monitor.display import print_summary
+
+SIZES = [1500, 60, 60, 60, 60, 60]
+MEANS = [1, -0.2, -0.1, 0, 0.1, 0.2]
+#: The large client needs 15 s, the others 0.6 s.
+DEVICES = {"seconds_per_example": 0.01}
+ROUNDS = {"strategy": "fedavg", "mode": "cohort"}
+
+
+class Mean(fl.ArrayTask):
+    """The large client's numbers are 1, and the others' are 0 in the mean. So the mean of all is
+    5/6.
+    """
+
+    def weights(self):
+        return {"mean": np.zeros(1)}
+
+    def client_indices(self, client):
+        return np.arange(SIZES[int(client)])
+
+    def train(self, weights, client, rng, state):
+        mean = (weights["mean"] + MEANS[int(client)]) / 2
+        return {"mean": mean}, SIZES[int(client)], {"loss": 0.0}, {}
+
+    def evaluate(self, weights):
+        return {"loss": float(weights["mean"][0] - 5 / 6) ** 2}
+
+
+def simulate(folder, task=Mean, **settings):
+    settings = {"clock": "virtual", "devices": DEVICES, "every_updates": 1000} | settings
+    return fl.run(task=task, clients=6, out=folder, progress=False, **settings)
+
+
+def test_the_default_ends_at_the_mean_of_all_examples(tmp_path, caplog):
+    with warnings.catch_warnings(), caplog.at_level(logging.INFO):
+        warnings.simplefilter("error")
+        run = simulate(tmp_path, versions=400, keep_updates=True)
+    assert run.summary["loss"] < 0.03**2
+    assert "balanced remembers each client's last update" in caplog.text
+    assert run.verify(replay=True)
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"strategy": "paced"}, "paced does not make up for this"),
+        ({"strategy": "fedbuff", "quorum": 6}, "fedbuff does not make up for this"),
+        ({"max_cache_mb": 0.01}, "used the formula of paced"),
+    ],
+)
+def test_a_run_says_that_a_client_counts_too_little(tmp_path, capsys, settings, advice):
+    said = "Client 0 has 83% of the examples, but about"
+    with pytest.warns(UserWarning, match=f"{said} .*{advice}"):
+        run = simulate(tmp_path, versions=150, **settings)
+    assert run.summary["loss"] > 0.2**2
+    print_summary(Console(width=1000), run.summary, tmp_path)
+    assert said in capsys.readouterr().out
+
+
+def test_a_round_waits_for_a_client_that_is_still_training(tmp_path):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        run = simulate(tmp_path, versions=8, **ROUNDS)
+    assert run.clients["updates"].tolist() == [8] * 6
+    assert run.summary["dropouts"] == 0
+    assert run.summary["virtual_s"] == pytest.approx(8 * 15, abs=1)
+
+
+def test_a_slow_client_keeps_its_place_in_a_sampled_cohort(tmp_path):
+    run = simulate(tmp_path, versions=30, sampling_rate=0.5, **ROUNDS)
+    assert run.clients["updates"].iloc[0] > 5
+    assert run.summary["dropouts"] == 0
+    assert not run.summary["updates_rejected"]
+
+
+def test_a_round_goes_on_without_a_client_that_has_dropped_out(tmp_path):
+    run = simulate(tmp_path, versions=20, devices=DEVICES | {"dropout": 0.3}, **ROUNDS)
+    assert run.summary["updates_counted"] < 6 * 20
+    assert run.summary["virtual_s"] < 20 * 35
+
+
+def test_a_deadline_that_is_set_holds_and_python_names_the_absent_client(tmp_path):
+    with pytest.warns(UserWarning, match="never counted: client 0: rejected as late"):
+        run = simulate(tmp_path, versions=8, deadline_s=10.0, **ROUNDS)
+    assert run.summary["virtual_s"] == pytest.approx(8 * 10, abs=1)
+
+
+def test_a_run_that_began_with_a_deadline_of_ten_seconds_keeps_it(tmp_path):
+    simulate(tmp_path, versions=2, deadline_s=10.0, **ROUNDS)
+    assert simulate(tmp_path, versions=4, **ROUNDS).clients["updates"].iloc[0] == 0
+
+
+def test_a_run_that_began_with_paced_keeps_it(tmp_path):
+    simulate(tmp_path / "run", strategy="paced", versions=60)
+    whole = simulate(tmp_path / "whole", strategy="paced", versions=90)
+    continued = simulate(tmp_path / "run", versions=90)
+    assert continued.summary["weights_sha256"] == whole.summary["weights_sha256"]
+
+
+def test_python_names_a_client_that_fails(tmp_path):
+    class Broken(Mean):
+        def train(self, weights, client, rng, state):
+            if client == "3":
+                raise OSError("the disk is gone")
+            return super().train(weights, client, rng, state)
+
+    with pytest.warns(UserWarning, match=r"failed: client 3 \(.*never counted\).*the disk is gone"):
+        simulate(tmp_path, Broken, versions=2, **ROUNDS)
+
+
+@pytest.mark.slow
+def test_a_round_waits_under_the_real_clock_too(tmp_path):
+    class Slow(Mean):
+        def train(self, weights, client, rng, state):
+            time.sleep(12 if client == "0" else 0)
+            return super().train(weights, client, rng, state)
+
+    run = simulate(tmp_path, Slow, clock="real", devices=None, slots=2, versions=1, **ROUNDS)
+    assert run.clients["updates"].tolist() == [1] * 6
+    assert run.summary["dropouts"] == 0
