@@ -30,12 +30,25 @@ from fluffle.results.report import style
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from methods import COMMON, DATA, GRID, IN_FLIGHT, METHODS, SEARCHED, SPEEDS, Cell, Settings, tried
+from methods import (
+    COMMON,
+    DATA,
+    DEFAULT,
+    GRID,
+    IN_FLIGHT,
+    METHODS,
+    SEARCHED,
+    SPEEDS,
+    Cell,
+    Settings,
+    tried,
+)
 
 HERE = Path(__file__).parent
 CHOSEN = HERE / "chosen.json"
 SEEDS, SEARCH_SEED = (1, 2, 3, 4, 5), 100
 TARGET = COMMON["experiment"]["target_accuracy"]
+TUNED = [method for method in METHODS if method != DEFAULT]
 MEASURES = ("time", "updates", "arrived", "bytes")
 Row = dict[str, Any]
 #: The marker of a method in the figure if some of its runs did not reach the target.
@@ -91,14 +104,14 @@ def search(cells: list[Cell], out: Path) -> None:
     jobs = [
         ({"method": method, "data": cell.data, "own": own}, settings_of(method, cell, own))
         for cell in cells
-        for method in METHODS
+        for method in TUNED
         for own in tried(method)
     ]
     rows = run(jobs, (SEARCH_SEED,), out / "search")
     known = json.loads(CHOSEN.read_text()) if CHOSEN.exists() else {}
     chosen: dict[str, dict[str, Any]] = {cell.data: {} for cell in cells}
     for data, of_data in chosen.items():
-        for method in METHODS:
+        for method in TUNED:
             mine = [r for r in rows if (r["method"], r["data"]) == (method, data)]
             if not mine:
                 raise SystemExit(
@@ -110,23 +123,23 @@ def search(cells: list[Cell], out: Path) -> None:
     CHOSEN.write_text(json.dumps(known | chosen, indent=1) + "\n")
 
 
-def table(cells: list[Cell], seeds: tuple[int, ...], out: Path) -> list[Row]:
-    """Write results.csv: every method at these places, with the settings of chosen.json. Existing
-    rows for other places do not change.
+def table(cells: list[Cell], methods: list[str], seeds: tuple[int, ...], out: Path) -> list[Row]:
+    """Write results.csv: these methods at these places, with the settings of chosen.json. Other
+    rows do not change.
     """
-    rows = run(jobs_of(cells), seeds, out / "table")
-    here = {_place(row) for row in rows}
-    return written([*(row for row in stored() if _place(row) not in here), *rows])
+    rows = run(jobs_of(cells, methods), seeds, out / "table")
+    here = {(row["method"], _place(row)) for row in rows}
+    return written([*(row for row in stored() if (row["method"], _place(row)) not in here), *rows])
 
 
-def jobs_of(cells: list[Cell]) -> list[tuple[Row, Settings]]:
-    """Returns the runs for these places: every method for which settings were chosen."""
+def jobs_of(cells: list[Cell], methods: list[str]) -> list[tuple[Row, Settings]]:
+    """Returns the runs of these methods for these places."""
     chosen = json.loads(CHOSEN.read_text())
     jobs = []
-    for cell in cells:
-        for method in (method for method in METHODS if method in chosen[cell.data]):
-            own = {k: v for k, v in chosen[cell.data][method].items() if "." in k}
-            jobs.append(({"method": method, **cell._asdict()}, settings_of(method, cell, own)))
+    for cell, method in itertools.product(cells, methods):
+        found = chosen[cell.data]["FedAvg" if method == DEFAULT else method]
+        own = {key: value for key, value in found.items() if "." in key}
+        jobs.append(({"method": method, **cell._asdict()}, settings_of(method, cell, own)))
     return jobs
 
 
@@ -265,6 +278,7 @@ def main() -> None:
     parser.add_argument("--speed", action="append", choices=[*SPEEDS], help="default: all")
     parser.add_argument("--data", action="append", choices=[*DATA], help="default: all")
     parser.add_argument("--in-flight", action="append", type=int, choices=IN_FLIGHT)
+    parser.add_argument("--method", action="append", choices=[*METHODS], help="default: all")
     options = parser.parse_args()
     data = options.data or [*DATA]
     if options.search:
@@ -277,7 +291,9 @@ def main() -> None:
         and cell.speed in (options.speed or SPEEDS)
         and cell.in_flight in (options.in_flight or IN_FLIGHT)
     ]
-    rows = stored() if options.tables else table(cells, SEEDS[: options.seeds], options.out)
+    methods = options.method or [*METHODS]
+    seeds = SEEDS[: options.seeds]
+    rows = stored() if options.tables else table(cells, methods, seeds, options.out)
     print_tables(rows)
     draw(rows)
 

@@ -1,4 +1,4 @@
-"""The nine methods that are compared, eight settings for each, and the grid of devices and data."""
+"""The methods that are compared, eight settings for each, and the grid of devices and data."""
 
 from __future__ import annotations
 
@@ -90,6 +90,15 @@ def one_by_one(strategy: str, more: Callable[[int], Settings]) -> Callable[[int]
     }
 
 
+def untuned(in_flight: int) -> Settings:
+    """Returns the settings of a run that names no strategy and no quorum."""
+    quorum = max(3, in_flight // 5)
+    return {"participation.concurrency": in_flight, "experiment.versions": MAX_UPDATES // quorum}
+
+
+#: Fluffle's default has no search of its own. Its clients have the learning rate of FedAvg.
+DEFAULT = "default, untuned"
+
 #: For each method, a function of the number of clients that train at the same time. The function
 #: returns the settings that ``--search`` does not choose.
 METHODS: dict[str, Callable[[int], Settings]] = {
@@ -105,6 +114,7 @@ METHODS: dict[str, Callable[[int], Settings]] = {
     "ACE": one_by_one("ace", lambda in_flight: {}),
     "Rennala": buffered("rennala"),
     "FADAS": buffered("fadas"),
+    DEFAULT: untuned,
 }
 
 RATES = (0.5, 1.5, 5.0, 15.0)

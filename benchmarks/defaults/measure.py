@@ -1,6 +1,6 @@
-"""Compares runs that set no key of [aggregation] with synchronous rounds of as many updates.
+"""Compares runs that set no key of [aggregation] with synchronous rounds, at equal virtual time.
 
-    python benchmarks/defaults/measure.py [simulated] [slots] [sites] [quorums]
+    python benchmarks/defaults/measure.py [simulated] [networks] [sites] [quorums]
 
 Prints the tables of README.md. The runs stay in runs/defaults, so a second call continues.
 """
@@ -10,8 +10,9 @@ from __future__ import annotations
 import subprocess
 import sys
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 
 import fluffle as fl
@@ -19,124 +20,137 @@ from fluffle.broker.admin.node import Node
 
 HERE = Path(__file__).parent
 RUNS = Path("runs/defaults")
-REGRESSION = "regression.py:Regression"
-#: The number of rounds, and of each client's updates in the mean.
-ROUNDS = 12
-OPTIMIZERS = {"SGD": ("sgd", 0.1), "Adam": ("adam", 0.001)}
-PARTITIONS = {"IID": "iid", "Dirichlet": "dirichlet-by-class"}
+SEEDS = (1, 2, 3)
+#: A result is the mean of the evaluations in this last part of a run.
+LAST = 0.2
 #: Of 100 such clients, the slowest needs about 100 times as long as the fastest.
 UNEQUAL = {"delay": "log_normal", "delay_s": 2.0, "delay_shape": 1.0, "delay_of": "client"}
+BY_SIZE = {"seconds_per_example": 0.01}
+ADAM = {"optimizer": "adam", "learning_rate": 0.001, "epochs": 1}
 
 
 @dataclass(frozen=True)
 class Case:
+    title: str
     task: str
     clients: int
-    partition: str = "IID"
-    optimizer: str = "Adam"
-    examples_per_client: int | None = None
+    devices: dict
+    rounds: int
+    #: The default ends early if it has used this many times the updates of the rounds.
+    most_work: int = 10
+    #: How many clients train at the same time. Default: all.
+    at_once: int | None = None
+    settings: dict = field(default_factory=dict)
 
-    def __str__(self) -> str:
-        if self.task == REGRESSION:
-            return f"regression | {self.clients}"
-        return f"{self.task}, {self.partition}, {self.optimizer} | {self.clients}"
+    @property
+    def cohort(self) -> int:
+        return self.at_once or self.clients
 
-    def settings(self) -> dict:
-        settings = {
-            "task": {"name": self.task, "clients": self.clients},
-            "evaluation": {"test": "always", "every_updates": self.clients},
-        }
-        if self.task != REGRESSION:
-            optimizer, rate = OPTIMIZERS[self.optimizer]
-            settings["training"] = {"optimizer": optimizer, "learning_rate": rate, "epochs": 1}
-            settings["partition"] = {
-                "kind": PARTITIONS[self.partition],
-                "examples_per_client": self.examples_per_client,
-            }
-        return settings
+    def run(self, name: str, seed: int, **keys) -> fl.Run:
+        folder = RUNS / self.task.split(":")[-1] / f"{name}-{seed}"
+        keys |= {"task": self.task, "clients": self.clients, "devices": self.devices, "seed": seed}
+        keys |= {"evaluation.test": "always", **self.settings}
+        return fl.run(clock="virtual", out=folder, code=HERE, progress=False, **keys)
 
-    def run(self, name: str, **changes) -> fl.Run:
-        """Runs the case until each client has ROUNDS updates in the mean."""
-        tables = {key: changes.pop(key) for key in [*changes] if key in fl.Experiment.model_fields}
-        settings = self.settings() | tables
-        quorum = fl.Experiment.model_validate(settings).quorum
-        folder = RUNS / "-".join(str(self).replace(",", "").replace("|", "").split()) / name
-        changes = {"clock": "virtual", "versions": ROUNDS * self.clients // quorum} | changes
-        return fl.run(settings, out=folder, code=HERE, progress=False, **changes)
+    def in_rounds(self, seed: int) -> fl.Run:
+        keys = {"mode": "cohort", "sampling_rate": self.cohort / self.clients}
+        keys |= {"strategy": "fedavg", "versions": self.rounds, "every_updates": self.cohort}
+        return self.run("rounds", seed, **keys)
 
-    def rounds(self) -> fl.Run:
-        return self.run(
-            "rounds",
-            participation={"mode": "cohort", "assignment_deadline_s": 1e6},
-            aggregation={"strategy": "fedavg", "deadline_s": 1e6},
-            devices=UNEQUAL,
-        )
+    def by_default(self, seed: int, seconds: float) -> fl.Run:
+        versions = self.most_work * self.rounds * self.cohort // max(3, self.cohort // 5)
+        keys = {"versions": versions, "max_minutes": seconds / 60, "concurrency": self.at_once}
+        return self.run("default", seed, every_updates=2 * self.cohort, **keys)
 
 
-CASES = [
-    Case("mnist-mlp", 4, "IID", "SGD"),
-    Case("mnist-mlp", 4, "Dirichlet", "Adam"),
-    Case("mnist-mlp", 10, "Dirichlet", "SGD"),
-    Case("mnist-mlp", 30, "IID", "Adam"),
-    Case("mnist-mlp", 100, "IID", "Adam"),
-    Case("mnist-mlp", 100, "Dirichlet", "SGD"),
-    Case("mnist-mlp", 1000, "Dirichlet", "SGD"),
-    Case("mnist-cnn", 20, "Dirichlet", "Adam", examples_per_client=200),
-    Case(REGRESSION, 4),
-    Case(REGRESSION, 100),
-    Case(REGRESSION, 1000),
+HOSPITALS = Case("6 hospitals; the larger, the slower", "hospitals.py:Hospitals", 6, BY_SIZE, 30)
+SMALL = [
+    Case(
+        "1 slow client has 83 %; 5 have wrong labels", "hospitals.py:OneLarge", 6, BY_SIZE, 30, 25
+    ),
+    HOSPITALS,
+    Case("4 sites with their own classes and speeds", "hospitals.py:Four", 4, UNEQUAL, 30),
+    Case("30 equal clients", "hospitals.py:Thirty", 30, BY_SIZE, 30),
+    Case("100 clients of very different speeds", "hospitals.py:Hundred", 100, UNEQUAL, 10, 3),
+]
+CNN = {
+    "training": ADAM,
+    "partition": {"kind": "dirichlet-by-class", "examples_per_client": 200},
+    "evaluation.by_client": True,
+    "evaluation.examples": 2000,
+}
+SHAKESPEARE = {
+    "training": ADAM | {"learning_rate": 0.003, "batch_size": 8},
+    "partition": "natural",
+    "evaluation.examples": 1000,
+}
+NETWORKS = [
+    Case("mnist-cnn, 20 clients, unequal speeds", "mnist-cnn", 20, UNEQUAL, 12, 3, settings=CNN),
+    Case(
+        "shakespeare-gru, 20 of 658 roles",
+        *("shakespeare-gru", 658, BY_SIZE, 8, 3),
+        at_once=20,
+        settings=SHAKESPEARE,
+    ),
 ]
 
 
-def curve(run: fl.Run):
-    """Returns accuracy or R², in percent, by the run's time."""
-    history = run.history.set_index("time_s")
-    return 100 * history["accuracy" if "accuracy" in history else "r2"].dropna()
+def curves(run: fl.Run):
+    """Returns the evaluations in percent, by the run's time."""
+    history = run.history.set_index("time_s").rename(columns={"accuracy_worst": "worst"})
+    return 100 * history.reindex(columns=["accuracy", "worst"]).dropna(how="all")
 
 
-def result(run: fl.Run) -> str:
-    return f"{curve(run).iloc[-1]:.1f}"
+def results(runs: list[fl.Run]) -> str:
+    """Returns the accuracy and the worst client's accuracy at the end, as means of the runs."""
+    ends = [found[found.index >= (1 - LAST) * found.index[-1]] for found in map(curves, runs)]
+    means = (fmean(end[name].mean() for end in ends) for name in ("accuracy", "worst"))
+    return " / ".join(f"{mean:.1f}" for mean in means).replace("nan", "–")
 
 
-def sooner(run: fl.Run, rounds: fl.Run) -> str:
-    """Returns how many times sooner the run has the result that rounds have at half time."""
-    target = curve(rounds).iloc[ROUNDS // 2] - 0.1
-    times = [series.index[series >= target] for series in (curve(rounds), curve(run))]
-    return f"{times[0][0] / times[1][0]:.1f} ×" if len(times[1]) else "–"
+def sooner(run: fl.Run, rounds: fl.Run) -> float:
+    """Returns how many times sooner the run has the accuracy that rounds have at half time."""
+    ours, theirs = (curves(one)["accuracy"] for one in (run, rounds))
+    target = theirs.iloc[len(theirs) // 2]
+    times = [series.index[series >= target] for series in (theirs, ours)]
+    return times[0][0] / times[1][0] if len(times[1]) else 0.0
+
+
+def compare(cases: list[Case]) -> None:
+    print("| federation | rounds | default | time used | sooner |")
+    for case in cases:
+        rounds = [case.in_rounds(seed) for seed in SEEDS]
+        seconds = [run.summary["virtual_s"] for run in rounds]
+        runs = list(map(case.by_default, SEEDS, seconds))
+        used = fmean(run.summary["virtual_s"] / s for run, s in zip(runs, seconds, strict=True))
+        gain = fmean(map(sooner, runs, rounds))
+        row = (case.title, results(rounds), results(runs), f"{used:.0%}", f"{gain:.1f} ×")
+        print(f"| {' | '.join(row)} |", flush=True)
 
 
 def simulated() -> None:
-    print("| task | clients | rounds | default, equal speeds | default, unequal speeds | sooner |")
-    for case in CASES:
-        rounds = case.rounds()
-        equal = case.run("equal")
-        unequal = case.run("unequal", devices=UNEQUAL)
-        results = " | ".join(map(result, (rounds, equal, unequal)))
-        print(f"| {case} | {results} | {sooner(unequal, rounds)} |", flush=True)
+    compare(SMALL)
 
 
-def slots() -> None:
-    case = Case("mnist-mlp", 30, "IID", "Adam")
-    print("| slots | updates | default |")
-    for count in (1, 10, 30):
-        run = case.run(f"slots-{count}", clock="real", slots=count)
-        print(f"| {count} | {run.summary['updates_counted']} | {result(run)} |", flush=True)
+def networks() -> None:
+    compare(NETWORKS)
 
 
 def sites() -> None:
-    count = 12
-    names = [f"site-{number}" for number in range(count)]
+    """The first case with sites. Rounds are simulated, and need the large site's 3 s each."""
+    case = SMALL[0]
     folder = RUNS / "sites"
     if not folder.exists():
-        federate(names, folder)
+        federate(case, folder, seconds=3 * case.rounds)
     run = fl.load(folder)
-    print("| sites | updates | rounds | default |")
-    rounds = result(Case(REGRESSION, count).rounds())
-    print(f"| {count} | {run.summary['updates_counted']} | {rounds} | {result(run)} |")
+    updates = run.clients["updates"].tolist()
+    print("| updates of each site | rounds | default |")
+    print(f"| {updates} | {results([case.in_rounds(42)])} | {results([run])} |")
 
 
-def federate(names: list[str], folder: Path) -> None:
-    """Runs an aggregator, an evaluator and these sites as processes on a private RabbitMQ."""
+def federate(case: Case, folder: Path, seconds: float) -> None:
+    """Runs an aggregator, an evaluator and the sites as processes on a private RabbitMQ."""
+    names = [f"site-{number}" for number in range(case.clients)]
     with (
         TemporaryDirectory() as scratch,
         Node(Path(scratch) / "node") as node,
@@ -144,8 +158,8 @@ def federate(names: list[str], folder: Path) -> None:
     ):
         experiment = Path(scratch) / "sites.toml"
         experiment.write_text(
-            f"[experiment]\nversions = {ROUNDS * len(names) // 3}\n"
-            f'[task]\nname = "{REGRESSION}"\nclients = 0\n'
+            f"[experiment]\nversions = 100000\nmax_minutes = {seconds / 60}\n"
+            f'[task]\nname = "{case.task}"\nclients = 0\n'
             f'[participation]\nidentity = "none"\nresidents = {names}\n'
         )
 
@@ -156,7 +170,7 @@ def federate(names: list[str], folder: Path) -> None:
             stack.callback(process.terminate)
             return process
 
-        task = ("--task", f"{HERE}/{REGRESSION}")
+        task = ("--task", f"{HERE}/{case.task}")
         start("evaluator", *task)
         for name in names:
             start("worker", "--client-id", name, *task)
@@ -165,17 +179,20 @@ def federate(names: list[str], folder: Path) -> None:
 
 
 def quorums() -> None:
-    case = Case("mnist-mlp", 30, "IID", "Adam")
-    print("| quorum | fedbuff | default strategy |")
+    """Twelve updates of each of 30 equal clients."""
+    keys = {"task": "mnist-mlp", "clients": 30, "partition": "iid", "training": ADAM}
+    keys |= {"evaluation.test": "always", "every_updates": 30, "clock": "virtual"}
+    print("| quorum | fedbuff |")
     for quorum in (3, 8, 10, 15):
-        fedbuff = case.run(
-            f"fedbuff-{quorum}", aggregation={"strategy": "fedbuff", "quorum": quorum}
+        folder = RUNS / f"fedbuff-{quorum}"
+        aggregation = {"strategy": "fedbuff", "quorum": quorum}
+        run = fl.run(
+            out=folder, progress=False, aggregation=aggregation, versions=360 // quorum, **keys
         )
-        paced = case.run(f"paced-{quorum}", aggregation={"quorum": quorum})
-        print(f"| {quorum} | {result(fedbuff)} | {result(paced)} |", flush=True)
+        print(f"| {quorum} | {100 * run.accuracy:.1f} |", flush=True)
 
 
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in (simulated, slots, sites, quorums)}
+    parts = {part.__name__: part for part in (simulated, networks, sites, quorums)}
     for name in sys.argv[1:] or parts:
         parts[name]()

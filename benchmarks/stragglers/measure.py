@@ -17,12 +17,16 @@ import matplotlib.pyplot as plt
 import fluffle as fl
 
 ROOT = Path(__file__).parents[2]
+DEFAULT = {
+    "experiment": {"versions": 1000},
+    "aggregation": {"strategy": None, "quorum": None, "deadline_s": None},
+}
 ROUNDS = {
     "participation": {"mode": "cohort", "sampling_rate": 0.3, "concurrency": None},
     "aggregation": {"strategy": "fedavg", "quorum": 30},
 }
 RUNS = {
-    "asynchronous (FedBuff)": ("async", {}, "#d55e00"),
+    "asynchronous (Fluffle's default)": ("async", DEFAULT, "#d55e00"),
     "synchronous rounds (FedAvg)": ("sync", ROUNDS, "#0072b2"),
 }
 
