@@ -59,7 +59,7 @@ class Plan(Table):
         """The task's ``self.seed``: the run's seed, unless a site has chosen its own."""
         return self.seed if self._task_seed is None else self._task_seed
 
-    def with_task_seed(self, seed: int) -> Plan:
+    def with_task_seed(self, seed: int | None) -> Plan:
         """Returns this plan with another ``task_seed``, which is never sent."""
         plan = self.model_copy()
         plan._task_seed = seed

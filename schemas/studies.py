@@ -28,7 +28,8 @@ MAX_REASON = 200
 #: A site tells the organiser about this many studies, the newest ones.
 MAX_TOLD = 500
 MAX_USES = 2**54
-_TRAININGS = "trainings"
+#: The keys of a proposal that travel as headers, because sites of 0.3.0 refuse unknown keys.
+_AS_HEADERS = ("trainings", "seed")
 
 Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 #: A name that stays inside a folder, and means the same file on every system.
@@ -116,18 +117,22 @@ class Proposal(Letter):
     sent_at: float = Field(ge=0, lt=1e11)
     #: For how many trainings the organiser asks. Organisers with 0.3.0 do not say it.
     trainings: int | None = Field(None, ge=1, le=MAX_USES)
+    #: The task's ``self.seed`` in all runs of the study. Organisers with 0.3.0 do not say it.
+    seed: int | None = Field(None, ge=0, lt=2**32)
 
     def headers(self) -> dict[str, int | str]:
         """See ``Letter``."""
-        asked = {} if self.trainings is None else {_TRAININGS: self.trainings}
+        asked = self.model_dump(include={*_AS_HEADERS}, exclude_none=True)
         return {**promise_headers(self.study.promises), **asked}
 
     def _json(self) -> str:
-        return self.model_dump_json(exclude={"trainings": True, "study": {"promises"}})
+        return self.model_dump_json(
+            exclude={"trainings": True, "seed": True, "study": {"promises"}}
+        )
 
     def _with_headers(self, headers: Mapping[str, int | str]) -> Self:
         study = self.study.model_copy(update={"promises": promises_in(headers)})
-        more = {"study": study, "trainings": headers.get(_TRAININGS)}
+        more = {"study": study, **{key: headers.get(key) for key in _AS_HEADERS}}
         return self.model_validate(dict(self) | more)
 
 

@@ -152,6 +152,7 @@ def test_an_approval_covers_the_promised_privacy_and_an_amount(wards: Federation
     shown = says("site", "studies", folder, study)
     assert "privacy.noise_multiplier = 1.0" in shown
     assert "trainings: at most 4; 4 used" in shown
+    assert f"{study[:12]}  used up" in says("site", "studies", folder)
     # Every header of a model has a class
     with pika.BlockingConnection(pika.URLParameters(wards.node.url)) as connection:
         channel = connection.channel()
@@ -234,6 +235,7 @@ def test_one_site_serves_two_runs_at_once(wards: Federation, by: str) -> None:
     assert [lead.wait() for lead in leads] == [0, 0], site.output
     says("site", "leave", folder)
     assert site.wait() == 0
+    assert f"[{second.name}] admitted to run {status('out-new')['run_id']}" in site.output
     for records, name in ((folder, "old"), (folder / "federations" / second.name, "new")):
         updates = logged(records, "sending", "client-update")
         assert [update["run_id"] for update in updates] == [status(f"out-{name}")["run_id"]] * 2

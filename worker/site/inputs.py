@@ -33,9 +33,10 @@ INPUTS = {
             plan.task plan.partition plan.training plan.weights plan.update
             secure.helper_key secure.min_clients secure.max_weight secure.signed
             header.experiment header.task_sha256 header.study_sha256 header.promise
-            proposal.study proposal.trainings statistics-request.task
+            proposal.study proposal.trainings proposal.seed statistics-request.task
         """,
         # The run's seed still makes frozen and personal layers, like weights that it could send.
+        # It is the task's seed, too, if neither the policy nor an approved study has one.
         Decided.BY_SITE: "plan.seed plan.evaluation plan.devices plan.pause_s plan.stops_beyond",
         Decided.WITHIN_LIMITS: """
             global-model.tensors global-model.version global-model.attempt global-model.final
@@ -53,9 +54,10 @@ INPUTS = {
 }
 
 
-def own_plan(plan: Plan, task_seed: int, is_study: bool) -> Plan:
+def own_plan(plan: Plan, task_seed: int | None, is_study: bool) -> Plan:
     """Returns the plan with which a site computes: its own choices replace the organiser's.
 
+    task_seed: None keeps the run's seed.
     is_study: whether the site loads approved files, which need no further comparison with the run.
     """
     own = {"evaluation": EvaluationTable(), "devices": None, "stops_beyond": None}

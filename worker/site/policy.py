@@ -181,8 +181,8 @@ class Numbers(Table):
 class Data(Table):
     """How the task chooses among the site's rows."""
 
-    #: The task's ``self.seed``, whatever seed a run has.
-    seed: int = Field(42, ge=0, lt=2**32)
+    #: The task's ``self.seed``, whatever seed a run or a study has.
+    seed: int | None = Field(None, ge=0, lt=2**32)
 
 
 class Helper(Table):

@@ -2,6 +2,7 @@
 
     studies/HASH/study.json   a proposed study, as data
     studies/HASH/asked        for how many trainings its first proposal has asked
+    studies/HASH/seed         the task's seed, as its first proposal has named it
     studies/HASH/code/        its files; written only for an approved study, before it runs
     studies/decisions.json    all decisions, the oldest first
 
@@ -36,6 +37,7 @@ _log = logging.getLogger(__name__)
 STUDIES = "studies"
 _STUDY = "study.json"
 _ASKED = "asked"
+_SEED = "seed"
 #: The states from which a decision can lead to each state.
 _MAY_FOLLOW: dict[State, tuple[State, ...]] = {
     "approved": ("waiting", "approved", "rejected", "withdrawn"),
@@ -71,6 +73,8 @@ class KeptStudy:
     decision: Decision | None
     #: For how many trainings the organiser has asked; None if the proposal does not say it.
     asked: int | None = None
+    #: The task's ``self.seed``; None if the proposal does not say it.
+    seed: int | None = None
 
     @property
     def state(self) -> State:
@@ -91,16 +95,18 @@ class Studies:
         self._folder = self.records.absolute() / STUDIES
         self._decisions = self._folder / "decisions.json"
 
-    def keep(self, study: Study, asked: int | None = None) -> None:
+    def keep(self, study: Study, asked: int | None = None, seed: int | None = None) -> None:
         """Store a proposed study. An earlier decision about the same study stays valid.
 
-        asked: a number of trainings. Only the first counts, because a person may have read it.
+        asked: a number of trainings. seed: the task's. Only the first of each counts, because a
+        person may have read it.
         """
         folder = self._folder / study.sha256
         with trying_to(f"write {folder}"):
             make_folders(folder)
-            if asked is not None and not (folder / _ASKED).exists():
-                replace_file(folder / _ASKED, f"{asked}\n")
+            for name, number in ((_ASKED, asked), (_SEED, seed)):
+                if number is not None and not (folder / name).exists():
+                    replace_file(folder / name, f"{number}\n")
             replace_file(folder / _STUDY, study.model_dump_json(indent=1, exclude_defaults=True))
 
     def all(self) -> list[KeptStudy]:
@@ -111,8 +117,10 @@ class Studies:
             sha256 = file.parent.name
             if study := _read(file, sha256):
                 received_at = file.stat().st_mtime
-                asked = _asked(file.with_name(_ASKED))
-                kept.append(KeptStudy(sha256, study, received_at, decisions.get(sha256), asked))
+                asked = _number_in(file.with_name(_ASKED))
+                seed = _number_in(file.with_name(_SEED))
+                decision = decisions.get(sha256)
+                kept.append(KeptStudy(sha256, study, received_at, decision, asked, seed))
         return sorted(kept, key=_last_change)
 
     def decisions(self) -> list[Decision]:
@@ -183,7 +191,7 @@ def _last_change(kept: KeptStudy) -> float:
     return kept.decision.decided_at if kept.decision else kept.received_at
 
 
-def _asked(file: Path) -> int | None:
+def _number_in(file: Path) -> int | None:
     with suppress(OSError, ValueError):
         return int(file.read_text())
     return None

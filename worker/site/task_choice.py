@@ -13,6 +13,7 @@ No code is imported before the choice is made.
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +30,11 @@ from fluffle.worker.site.study_imports import StudyImports
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.same_task import OtherTask, check_same_task
 
+_log = logging.getLogger(__name__)
+
+#: In this number of seconds, the log says only once that the site has another seed.
+_SAID_EVERY_S = 24 * 3600.0
+
 
 @dataclass(frozen=True)
 class Choice:
@@ -39,6 +45,8 @@ class Choice:
     approval: Decision | None = None
     #: The hash of the task's file, as a policy lists it; "" if the site has named no file.
     file_sha256: str = ""
+    #: The approved seed of the study's task.
+    seed: int | None = None
 
 
 class TaskChoice:
@@ -97,7 +105,19 @@ class TaskChoice:
     def own_plan(self, plan: Plan) -> Plan:
         """Returns the plan with which the site computes, after ``choose``."""
         is_study = self._choice is not None and self._choice.approval is not None
-        return own_plan(plan, self._policy().data.seed, is_study)
+        seed = self._policy().data.seed
+        source = "[data] seed of the policy"
+        if seed is None and self._choice is not None:
+            seed = self._choice.seed
+            source = "the approved study"
+        if seed not in (None, plan.seed):
+            _log.warning(
+                f"the run has the seed {plan.seed}, but the task's self.seed is {seed} here, as "
+                f"{source} says. If the task must have the evaluator's seed, the organiser must "
+                f"set experiment.seed = {seed}",
+                extra={"kind": f"seed {plan.seed} {seed}", "every_s": _SAID_EVERY_S},
+            )
+        return own_plan(plan, seed, is_study)
 
     def _has_chosen(self, run: RunTask, approval: Decision | None) -> bool:
         choice = self._choice
@@ -134,7 +154,8 @@ class TaskChoice:
             self.forget()
             task = self._studies.unpack(kept)
             self._imports = StudyImports(place_of(task, Path())[0].parent, kept.study.modules)
-            self._choice = Choice(run, kept.decision, self._load(task, Path(kept.decision.data)))
+            sha256 = self._load(task, Path(kept.decision.data))
+            self._choice = Choice(run, kept.decision, sha256, kept.seed)
 
     def _use_own(self, plan: Plan, run: RunTask, related: list[KeptStudy]) -> None:
         if not self._is_fresh:

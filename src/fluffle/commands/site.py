@@ -293,7 +293,7 @@ def check(
     if objection := policy.objection_to_task(sha256):
         raise UserError(objection)
     code = Path(site.task.rpartition(":")[0]).parent
-    with closing(StudyImports(code, approved.modules if approved else ())):
+    with closing(StudyImports(code, approved.study.modules if approved else ())):
         options.use_task(site.task, Path(site.data) if site.data else None, 1)
         for line in dry_run(site, policy, experiment, approved):
             typer.echo(line)
@@ -312,6 +312,9 @@ def join(
     site = SiteFolder.read(folder)
     metrics = metrics_address, metrics_port
     if only:
+        from fluffle.sites.federations import name_in_log
+
+        name_in_log(only)
         # The process of a site that was killed may still be ending.
         with FileLock(site.records(only) / ".lock"):
             _join(replace(site, task="", data=""), only, stay, metrics, parent)

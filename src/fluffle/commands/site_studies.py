@@ -15,9 +15,9 @@ from fluffle.commands.summary import print_json
 from fluffle.sites.folder import AUDIT, POLICY, SiteFolder, write_file
 
 if TYPE_CHECKING:
-    from fluffle.schemas.studies import Study
     from fluffle.sites.review import Review
     from fluffle.worker.site.studies import KeptStudy, Studies
+    from fluffle.worker.site.usage import Usage
 
 Folder = Annotated[Path, typer.Argument(help="The site's folder.")]
 _HASH = "The study's hash, or at least its first 12 digits."
@@ -58,11 +58,14 @@ def studies(
         typer.echo("No study was proposed. Proposals arrive while fluffle site join runs.")
     else:
         width = max(len(one.kept.study.name) for one in found)
+        usages = {name: _usage(site.records(name)) for name in {one.federation for one in found}}
         for name, _, kept in found:
+            is_used_up = kept.decision and usages[name].objection(kept.decision, "trainings")
+            state = "used up" if is_used_up else kept.state
             day = time.strftime("%Y-%m-%d", time.localtime(kept.received_at))
             about = f"{kept.study.name:{width}}  {printable(kept.study.purpose, 60)}"
             where = f"  (federation {name})" if len(site.federations) > 1 else ""
-            typer.echo(f"{kept.sha256[:SHORT]}  {kept.state:9}  {day}  {about}{where}")
+            typer.echo(f"{kept.sha256[:SHORT]}  {state:9}  {day}  {about}{where}")
 
 
 def approve(
@@ -119,14 +122,14 @@ def withdraw(folder: Folder, study: Hash, reason: Reason = "", federation: Feder
     typer.echo(f"withdrew the approval of the {kept}. Updates that were sent stay in the model.")
 
 
-def with_study(site: SiteFolder, study: str, federation: str) -> tuple[SiteFolder, Study]:
+def with_study(site: SiteFolder, study: str, federation: str) -> tuple[SiteFolder, KeptStudy]:
     """Returns the site with the task and the data of an approved study, and this study. Raises:
     UserError.
     """
     _, stored, kept = _find(site, study, federation)
     task = stored.unpack(kept)
     assert kept.decision is not None
-    return replace(site, task=task, data=kept.decision.data), kept.study
+    return replace(site, task=task, data=kept.decision.data), kept
 
 
 class _Found(NamedTuple):
@@ -170,6 +173,7 @@ def _as_json(found: _Found) -> dict[str, object]:
         "state": kept.state,
         "federation": found.federation,
         "asked": kept.asked,
+        "seed": kept.seed,
         **(kept.decision.model_dump(include=amounts) if kept.decision else dict.fromkeys(amounts)),
         **kept.study.model_dump(),
     }
@@ -177,13 +181,18 @@ def _as_json(found: _Found) -> dict[str, object]:
 
 def _review(site: SiteFolder, found: _Found) -> Review:
     from fluffle.sites.review import review
-    from fluffle.worker.site import audit
     from fluffle.worker.site.policy import SitePolicy
+
+    policy = SitePolicy.read(site.folder / POLICY)
+    return review(found.kept, site.name, found.federation, policy, _usage(found.stored.records))
+
+
+def _usage(records: Path) -> Usage:
+    from fluffle.worker.site import audit
     from fluffle.worker.site.usage import Usage
 
     usage = Usage()
-    log = found.stored.records / AUDIT
+    log = records / AUDIT
     for entry in audit.read(log) if log.exists() else ():
         usage.add(entry)
-    policy = SitePolicy.read(site.folder / POLICY)
-    return review(found.kept, site.name, found.federation, policy, usage)
+    return usage

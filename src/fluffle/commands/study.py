@@ -42,7 +42,10 @@ def propose(
     study = study_of(experiment, code, purpose)
     sites = tuple(experiment.residents)
     trainings = trainings or 2 * experiment.experiment.versions  # a site may repeat a version
-    proposal = Proposal(study=study, sites=sites, sent_at=time.time(), trainings=trainings)
+    seed = experiment.experiment.seed
+    proposal = Proposal(
+        study=study, sites=sites, sent_at=time.time(), trainings=trainings, seed=seed
+    )
     send_to_sites(url, federation, proposal)
     typer.echo(f"proposed the study {study.name} to {', '.join(sites)}, for {trainings} trainings")
     typer.echo(f"files: {', '.join(study.files)}")

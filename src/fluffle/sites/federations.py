@@ -24,6 +24,18 @@ _LOOK_UP_S = 0.5
 _AGAIN_S = 60.0
 
 
+def name_in_log(federation: str) -> None:
+    """Begin this process's log lines with its federation, since all processes share one output."""
+
+    def named(record: logging.LogRecord) -> bool:
+        record.msg = f"[{federation}] {record.getMessage()}"
+        record.args = ()
+        return True
+
+    for handler in logging.getLogger("fluffle").handlers:
+        handler.addFilter(named)
+
+
 class FurtherFederations:
     """Starts the processes, also for federations that are added later."""
 

@@ -22,6 +22,7 @@ from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.studies import KeptStudy
 from fluffle.worker.site.usage import Usage, Use
 
+_FREE_SEED = "the task's self.seed, and rows that it chooses; [data] seed in the policy stops this"
 _MAY_CHANGE = (
     "the weights that the site trains and measures; chosen weights can reveal single rows",
     "the numbers of runs and versions, within the amount of use",
@@ -77,13 +78,20 @@ def review(kept: KeptStudy, site: str, federation: str, policy: SitePolicy, usag
     facts["data"] = (decision and decision.data) or "none; an approval names them with --data"
     facts["task"] = study.task
     terms = study.promises | study.settings
+    seed = kept.seed if policy.data.seed is None else policy.data.seed
+    fixed_seed = (
+        [] if seed is None else [f"The task's self.seed is {seed}, whatever seed a run has."]
+    )
     parts = {
         "purpose, in the organiser's words": _lines(study.purpose),
         "protection that every run must have": [*_protection(terms)],
         "amount of use": [*_amount(kept, usage)],
-        "settings that every run must have": [*_settings(terms)],
+        "settings that every run must have": [*_settings(terms), *fixed_seed],
         "what leaves, by the site's present policy": [*what_leaves(policy)],
-        "what the organiser may still change": [*_MAY_CHANGE],
+        "what the organiser may still change": [
+            *_MAY_CHANGE,
+            *([] if fixed_seed else [_FREE_SEED]),
+        ],
     }
     return Review(
         {name: visible(text) for name, text in facts.items()},

@@ -38,19 +38,21 @@ from fluffle.worker.site.held_out import HeldOut
 from fluffle.worker.site.inputs import own_plan
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.service import ResidentService
+from fluffle.worker.site.studies import KeptStudy
 from fluffle.worker.tasks.same_task import OtherTask, check_same_task
 
 _log = logging.getLogger(__name__)
 
 
 def dry_run(
-    site: SiteFolder, policy: SitePolicy, file: Path | None, study: Study | None = None
+    site: SiteFolder, policy: SitePolicy, file: Path | None, kept: KeptStudy | None = None
 ) -> list[str]:
     """Train once on the site's data, and return what the site would send. Nothing is sent.
 
-    file: the organiser's experiment. study: the approved study, whose settings hold without a file.
+    file: the organiser's experiment. kept: the approved study, whose settings hold without a file.
     Raises: UserError if the site would send nothing.
     """
+    study = kept.study if kept else None
     experiment = _experiment(site, policy, file)
     strategy = make_strategy(experiment)
     plan = Plan.of(
@@ -60,7 +62,9 @@ def dry_run(
         named = RunTask.of("check", task_headers("check", experiment, file.parent))
         _warn_of_refusal(site, plan.in_run(named), study)
     elif study is not None:
-        plan = _plan_of(study, site.name)
+        plan = _plan_of(study, site.name, plan.seed)
+    if kept is not None and kept.seed is not None:
+        plan = plan.model_copy(update={"seed": kept.seed})
     broker = EmbeddedBroker()
     leader = broker.aggregator()
     inner = broker.worker(site.name, 0)
@@ -112,7 +116,7 @@ def _warn_of_refusal(site: SiteFolder, plan: Plan, study: Study | None) -> None:
         _log.warning(f"this site would refuse the run: {error}")
 
 
-def _plan_of(study: Study, site: str) -> Plan:
+def _plan_of(study: Study, site: str, seed: int) -> Plan:
     """Returns a plan with the approved settings. Raises: UserError."""
     tables: dict[str, Any] = {name: {} for name in ("task", "partition", "training", "evaluation")}
     try:
@@ -127,7 +131,7 @@ def _plan_of(study: Study, site: str) -> Plan:
             usual = SecureTable()
             rounding = {"max_value": usual.max_value, "scale": scale_of(usual, usual.min_clients)}
             tables["secure"] = {"max_weight": usual.max_weight, **rounding, **masked}
-        return Plan.model_validate({**tables, "seed": 0, "sends": "delta", "residents": site})
+        return Plan.model_validate({**tables, "seed": seed, "sends": "delta", "residents": site})
     except (ValueError, TypeError):
         raise UserError(
             "This release cannot read the study's settings. Install the organiser's release."

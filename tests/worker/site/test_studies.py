@@ -442,6 +442,44 @@ def test_an_installed_package_does_not_hide_a_file_of_a_study(tasks: TaskChoice)
     assert sys.modules["yaml"] is yaml
 
 
+@pytest.mark.parametrize(
+    ("of_policy", "of_proposal", "expected"), [(None, None, 7), (None, 5, 5), (3, 5, 3)]
+)
+def test_the_task_has_the_seed_of_the_policy_or_the_proposal_or_the_run(
+    tasks: TaskChoice,
+    caplog: pytest.LogCaptureFixture,
+    of_policy: int | None,
+    of_proposal: int | None,
+    expected: int,
+) -> None:
+    study = proposed()
+    sent = Envelope.of_letter(Proposal(study=study, sites=(), sent_at=0.0, seed=of_proposal))
+    received = Proposal.of(sent)
+    assert received is not None
+    assert b'"seed"' not in sent.body  # sites of 0.3.0 refuse unknown keys
+    studies = Studies(Path("site"))
+    studies.keep(study, seed=received.seed)
+    if of_proposal is not None:
+        studies.keep(study, seed=99)  # a later proposal changes nothing
+    Path("site/policy.toml").write_text(f"[data]\nseed = {of_policy}" if of_policy else "")
+    approve(study)
+    plan = run_of(study).model_copy(update={"seed": 7})
+    choice = TaskChoice(partial(SitePolicy.read, Path("site/policy.toml")), studies, stay=True)
+    choice.choose(plan)
+    assert registry.load_task(choice.own_plan(plan)).seed == expected
+    choice.forget()
+    is_fixed = expected != 7
+    assert (f"the task's self.seed is {expected} here" in caplog.text) == is_fixed
+    shown = says("site", "studies", "site", study.sha256)
+    assert (f"self.seed is {expected}, whatever" in shown) == is_fixed
+    assert ("[data] seed in the policy stops this" in shown) != is_fixed
+
+
+def test_a_sites_own_task_has_the_seed_of_the_evaluator() -> None:
+    plan = Plan.of(experiment(), "delta").model_copy(update={"seed": 7})
+    assert TaskChoice(SitePolicy, None, stay=False).own_plan(plan).task_seed == 7
+
+
 def test_every_key_that_reaches_a_site_has_a_class() -> None:
     kinds = {"plan": Plan, "secure": SecurePlan, GlobalModel.type: GlobalModel}
     kinds |= {Proposal.kind: Proposal, StatisticsRequest.kind: StatisticsRequest}

@@ -230,3 +230,12 @@ def test_no_deltas_are_added_to_running_statistics(tmp_path: Path) -> None:
     )  # fmt: skip
     # Then the variance is what the clients have measured, and not 1 - 2 * 0.75
     assert run.weights()["non_trainable/variance"].tolist() == [0.25, 0.25]
+
+
+def test_held_out_examples_may_be_a_plain_pair(site: Path, said: list[str]) -> None:
+    pair = TASK.replace("return Examples(", "return (")
+    path = site / "pair.py"
+    path.write_text(pair.replace("{METRICS}", LOSS))
+    tasks.use(f"{path}:Means", site / "data.npy")
+    finished(site)
+    assert "loss on 2 held-out examples: global model 15.5000" in " ".join(said)

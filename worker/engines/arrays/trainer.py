@@ -204,8 +204,10 @@ class ArrayTrainer:
         decides = {name: value for name, value in metrics.items() if name.startswith(VALIDATION)}
         if decides and not scope.test:
             return decides, 0
-        says = type(self._task).test is not ArrayTask.test
-        return metrics, len(self._task.test().y) if says else 0
+        if type(self._task).test is ArrayTask.test:
+            return metrics, 0
+        held_out = self._task.test()  # may be a pair (x, y)
+        return metrics, len(held_out.y if hasattr(held_out, "y") else held_out[1])
 
     def _own(self, tensors: Tensors) -> dict[str, Any]:
         """Returns copies of these weights under the names that the task uses. Raises: ValueError if
