@@ -62,6 +62,10 @@ from fluffle.schemas.tensors import Array
 #: A gain of 1 moves the model as fast as rounds whose clients all have the mean duration.
 MIN_GAIN = 1.0
 MAX_GAIN = 3.0
+#: Equal delays let a model swing most easily. So the limit of the gain is the first number, plus
+#: the second times the delays' standard deviation as a part of their mean.
+_GAIN_IN_STEP = 1.8
+_GAIN_BY_SPREAD = 1.5
 #: The largest correction, as a part of the difference between a client's two deltas.
 JUMP = 0.3
 UNUSUAL = 3.0
@@ -192,9 +196,10 @@ class _Step:
         if not self._counting:  # only sites that have left have answered
             state = {k: a for k, a in self._state.items() if k.startswith(("model/", "server/"))}
             return self._finished(state, self._course)
-        delay = self._delay()
+        delay, spread = self._delay()
         course = self._after_lap(delay)
-        eta = min(1.0, course.gain / delay)
+        gain = min(course.gain, _GAIN_IN_STEP + _GAIN_BY_SPREAD * spread)
+        eta = min(1.0, gain / delay)
         terms = self._terms(eta)
         shares = self._value_shares()
         _, heaviest = max(shares, key=lambda pair: pair[0])
@@ -205,7 +210,7 @@ class _Step:
             value=lambda key, part: _sum(shares, key, part),
             exact=heaviest.__getitem__,
         )
-        return self._finished(state, replace(course, progress=course.progress + eta))
+        return self._finished(state, replace(course, gain=gain, progress=course.progress + eta))
 
     def _finished(self, state: State, course: Course) -> State:
         # Sites that have joined can make the entries too many. Those with the fewest examples go.
@@ -288,17 +293,28 @@ class _Step:
         """Returns the part of the first trainings that have ended."""
         return min(1.0, len(self._before.keys() | self._new.keys()) / self._course.training)
 
-    def _delay(self) -> float:
-        """Returns T. What c_i does not correct is half a period older than its staleness says."""
-        delays = []
-        for last in self._counting.values():
-            share = self._share(last)
-            uncorrected = max(0.0, 1 - JUMP / (share * self._course.gain))
-            waited = uncorrected * (last.note.period - 1) / 2
-            delays.append(share * (last.note.staleness + 0.5 + waited))
+    def _delay(self) -> tuple[float, float]:
+        """Returns T, and the standard deviation of the delays as a part of their mean."""
+        delays = [(self._share(last), self._delay_of(last)) for last in self._counting.values()]
+        mean = math.fsum(share * delay for share, delay in delays)
+        variance = math.fsum(share * (delay - mean) * (delay - mean) for share, delay in delays)
         # The first updates are fresh only because the run has just begun.
-        at_first = (1 - self._answered()) * self._course.training / self._updates
-        return max(math.fsum(delays), min(at_first, self._course.training / self._course.version))
+        training = self._course.training
+        unanswered = (1 - self._answered()) * training
+        at_first = min(unanswered / self._updates, training / self._course.version)
+        return max(mean, at_first), math.sqrt(variance) / mean
+
+    def _delay_of(self, last: LastDelta) -> float:
+        """Returns the number of versions for which a delta lags behind the model."""
+        note = last.note
+        # What c_i does not correct is half a period older than its staleness says.
+        uncorrected = max(0.0, 1 - JUMP / (self._share(last) * self._course.gain))
+        lag = note.staleness + 0.5 + uncorrected * (note.period - 1) / 2
+        # Clients that answer at the same moment start from the same version. The first of their
+        # updates are fresh, but all lead to the same point.
+        training = self._course.training
+        idle = max(0.0, len(self._before) - training) / self._updates
+        return max(lag, min(note.period - idle, training / self._updates))
 
     def _after_lap(self, delay: float) -> Course:
         """Returns the course, with a new gain if a training's time has passed since the last."""

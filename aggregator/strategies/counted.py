@@ -18,6 +18,14 @@ from fluffle.aggregator.strategies.paced import MAX_GAIN, Pace, PacedKeys
 from fluffle.aggregator.strategies.staleness import StalenessParameters, constant
 from fluffle.schemas import Experiment
 
+#: With balanced, this last part of the versions decides where the model ends.
+_DECISIVE = 0.25
+#: A client is large with this share of the examples, and rare if others answer this many times as
+#: often. Such a client needs several answers to undo what the others have done without it.
+_LARGE = 0.2
+_RARE = 3
+_ENOUGH_ANSWERS = 10
+
 
 class Counted(NamedTuple):
     """An update in a version."""
@@ -58,12 +66,17 @@ def _remembered(updates: Sequence[Counted], is_balanced: bool) -> dict[str, floa
     if not is_balanced:
         return {client: end - own[0].version for client, own in by_client.items()}
     usual = len(by_client) * end / len(updates)
+    all_examples = sum(own[-1].examples for own in by_client.values())
     weights = {}
     for client, own in by_client.items():
         first, last = own[0], own[-1]
         period = max(usual, last.staleness + 1, (last.version - first.version) / len(own))
         forgotten = min(end, last.version + SILENCE * period)
-        weights[client] = last.examples * (forgotten - first.version)
+        versions = max(0.0, forgotten - max(first.version, (1 - _DECISIVE) * end))
+        weights[client] = last.examples * versions
+        is_rare = _RARE * len(own) < len(updates) / len(by_client)
+        if is_rare and last.examples >= _LARGE * all_examples:
+            weights[client] *= min(1.0, len(own) / _ENOUGH_ANSWERS)
     return weights
 
 

@@ -45,7 +45,7 @@ def simulate(folder, task=Mean, **settings):
 def test_the_default_ends_at_the_mean_of_all_examples(tmp_path, caplog):
     with warnings.catch_warnings(), caplog.at_level(logging.INFO):
         warnings.simplefilter("error")
-        run = simulate(tmp_path, versions=400, keep_updates=True)
+        run = simulate(tmp_path, versions=500, keep_updates=True)
     assert run.summary["loss"] < 0.03**2
     assert "balanced remembers each client's last update" in caplog.text
     assert run.verify(replay=True)
@@ -66,6 +66,25 @@ def test_a_run_says_that_a_client_counts_too_little(tmp_path, capsys, settings, 
     assert run.summary["loss"] > 0.2**2
     print_summary(Console(width=1000), run.summary, tmp_path)
     assert said in capsys.readouterr().out
+
+
+def test_a_run_says_that_it_ends_before_the_slow_client_has_had_its_effect(tmp_path):
+    with pytest.warns(UserWarning, match="Client 0 has 83%.*increase experiment.versions"):
+        simulate(tmp_path)
+
+
+def test_a_run_names_a_large_client_that_it_has_forgotten(tmp_path):
+    class Leaves(Mean):
+        turns = 0
+
+        def train(self, weights, client, rng, state):
+            Leaves.turns += client == "0"
+            if client == "0" and Leaves.turns > 12:
+                raise OSError("the line is down")
+            return super().train(weights, client, rng, state)
+
+    with pytest.warns(UserWarning, match="83% of the examples, but about 0%"):
+        simulate(tmp_path, Leaves, devices=None, slots=1)
 
 
 def test_a_round_waits_for_a_client_that_is_still_training(tmp_path):

@@ -84,7 +84,10 @@ def _advice(experiment: Experiment, remembers: bool) -> str:
     if not is_built_in(experiment):
         return f"This estimate assumes that {name} weighs each update by its examples."
     if table.strategy == "balanced" and remembers:
-        return "A client counts only while it answers, so the run may need more versions."
+        return (
+            "A client is forgotten while it is silent, and a slow one must answer about ten times. "
+            "If the client is only slow, increase experiment.versions."
+        )
     if table.strategy == "balanced" and experiment.participation.mode != "cohort":
         return (
             "The run could not remember the clients' last updates, so it used the formula of paced "
@@ -93,6 +96,8 @@ def _advice(experiment: Experiment, remembers: bool) -> str:
     if experiment.privacy or experiment.secure_aggregation:
         return "With [privacy] or [secure_aggregation], a client counts by how often it answers."
     if experiment.participation.mode == "cohort":
+        if getattr(table, "weighting", "uniform") == "uniform" and table.strategy != "balanced":
+            return "For rounds that weigh by examples, set aggregation.strategy = 'fedavg'."
         return f"With {name}, a client's weight depends on the rounds in which it takes part."
     return (
         f"{name} does not make up for this. With aggregation.strategy = 'balanced', each client "

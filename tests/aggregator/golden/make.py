@@ -491,10 +491,13 @@ def balanced(table, model, buffer, memory):
 
     def age(u):
         uncorrected = max(0, 1 - 0.3 * n / (u["examples"] * p["gain"]))
-        return u["staleness"] + 0.5 + uncorrected * (u["period"] - 1) / 2
+        lag = u["staleness"] + 0.5 + uncorrected * (u["period"] - 1) / 2
+        return max(lag, min(u["period"], CLIENTS / len(buffer)))
 
     at_first = min((CLIENTS - len(last)) / len(buffer), CLIENTS / (p["t"] + 1))
-    delay = max(sum(u["examples"] / n * age(u) for u in last), at_first)
+    mean_age = sum(u["examples"] / n * age(u) for u in last)
+    deviation = math.sqrt(sum(u["examples"] / n * (age(u) - mean_age) ** 2 for u in last))
+    delay = max(mean_age, at_first)
     if p["lap"] >= delay:
         first, second = (on_trail(p["trail"], p["t"] - laps * p["lap"]) for laps in (2, 1))
         if first != second:
@@ -502,6 +505,7 @@ def balanced(table, model, buffer, memory):
             cosine = (math.dist(first, x) ** 2 - a * a - b * b) / (2 * a * b)
             p["gain"] = min(3, max(1, p["gain"] * (1 + (cosine - 0.3) / 2)))
         p["lap"] = 0
+    p["gain"] = min(p["gain"], 1.8 + 1.5 * deviation / mean_age)
     eta = min(1, p["gain"] / delay)
     terms = [(eta * u["examples"] / n * ahead(u), u) for u in last]
     for new in (p["last"][u["client"]] for u in buffer if u["client"] in earlier):
