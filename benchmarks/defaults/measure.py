@@ -116,12 +116,12 @@ def sooner(run: fl.Run, rounds: fl.Run) -> float:
     return times[0][0] / times[1][0] if len(times[1]) else 0.0
 
 
-def compare(cases: list[Case]) -> None:
+def compare(cases: list[Case], seeds: tuple[int, ...]) -> None:
     print("| federation | rounds | default | time used | sooner |")
     for case in cases:
-        rounds = [case.in_rounds(seed) for seed in SEEDS]
+        rounds = [case.in_rounds(seed) for seed in seeds]
         seconds = [run.summary["virtual_s"] for run in rounds]
-        runs = list(map(case.by_default, SEEDS, seconds))
+        runs = list(map(case.by_default, seeds, seconds))
         used = fmean(run.summary["virtual_s"] / s for run, s in zip(runs, seconds, strict=True))
         gain = fmean(map(sooner, runs, rounds))
         row = (case.title, results(rounds), results(runs), f"{used:.0%}", f"{gain:.1f} ×")
@@ -129,11 +129,11 @@ def compare(cases: list[Case]) -> None:
 
 
 def simulated() -> None:
-    compare(SMALL)
+    compare(SMALL, SEEDS)
 
 
 def networks() -> None:
-    compare(NETWORKS)
+    compare(NETWORKS, SEEDS[:1])
 
 
 def sites() -> None:

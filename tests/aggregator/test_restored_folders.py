@@ -162,7 +162,7 @@ def test_a_file_that_cannot_be_deleted_is_one_line(
 
     monkeypatch.setattr(Path, "unlink", refuse)
     # When, then
-    with pytest.raises(UserError, match=r"cannot delete .*model-v0.*: Operation not permitted"):
+    with pytest.raises(UserError, match=r"cannot delete .*-v0.*msgpack: Operation not permitted"):
         federation.finish()
 
 

@@ -70,7 +70,7 @@ def test_a_failed_run_has_the_error_as_its_cause(tmp_path, caplog):
     assert isinstance(raised.value.__cause__, KeyError)
     in_notebook = "\n".join(raised.value._render_traceback_())
     assert all(part in in_notebook for part in FRAMES)
-    assert "engines/arrays.py" in caplog.text  # the level debug has all frames
+    assert "engines/arrays/trainer.py" in caplog.text  # the level debug has all frames
 
 
 @pytest.mark.slow

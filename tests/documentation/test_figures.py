@@ -53,7 +53,7 @@ def test_the_table_has_the_figures_of_the_benchmarks(readme: str) -> None:
 
 @READMES
 def test_the_picture_and_its_caption_have_the_minutes_of_the_benchmark(readme: str) -> None:
-    methods = ("asynchronous, FedBuff, quorum 10", "synchronous rounds of 30, FedAvg")
+    methods = ("asynchronous, Fluffle's default", "synchronous rounds of 30, FedAvg")
     minutes = [str(round(measured("stragglers", method))) for method in methods]
     (caption,) = [line for line in text_of(readme).splitlines() if "benchmarks/stragglers" in line]
     assert re.findall(r"(\d+) (?:minutes|分钟)", caption) == minutes
