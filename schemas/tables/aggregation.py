@@ -231,7 +231,8 @@ def of_strategy(value: Any, info: ValidationInfo) -> Any:
             if owners or key == "parameters":
                 whose = f": it belongs to {' and '.join(owners)}" if 0 < len(owners) < 4 else ""
                 raise NoEffect(f"aggregation.{key}", f"with {name}{whose}")
-        if given is not None or not stored:  # earlier releases stored None for unused keys
+        # Earlier releases stored None for unused keys, but always a number for the deadline.
+        if given is not None or not stored or key == "deadline_s":
             kept[key] = given
     return table.model_validate(kept)
 

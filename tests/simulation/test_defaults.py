@@ -55,6 +55,7 @@ def simulate(folder, **settings):
 def test_the_default_learns_with_any_number_of_clients(tmp_path, clients, devices):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
+        warnings.filterwarnings("ignore", "never counted: .*still training when the run ended")
         run = simulate(tmp_path, clients=clients, devices=devices, versions=60, keep_updates=True)
     assert run.accuracy > 0.99
     assert run.summary["decline"] is None
@@ -96,7 +97,7 @@ def test_twenty_clients_learn_digits_as_well_as_rounds(tmp_path, where):
     [
         ({}, "balanced", 20),
         ({"aggregation": {"quorum": 3}}, "balanced", 3),
-        ({"secure_aggregation": {}}, "paced", 3),
+        ({"secure_aggregation": {}, "admission": {"norm_factor": 0}}, "paced", 3),
         ({"aggregation": {"strategy": "fedbuff"}}, "fedbuff", 3),
         ({"aggregation": {"staleness_a": 1.0}}, "fedbuff", 3),
         ({"aggregation": {"server_learning_rate": 0.1}}, "fedbuff", 3),

@@ -115,6 +115,11 @@ def test_a_deadline_that_is_set_holds_and_python_names_the_absent_client(tmp_pat
     assert run.summary["virtual_s"] == pytest.approx(8 * 10, abs=1)
 
 
+def test_rounds_that_continue_still_wait(tmp_path):
+    simulate(tmp_path, versions=2, **ROUNDS)
+    assert simulate(tmp_path, versions=4, **ROUNDS).clients["updates"].iloc[0] == 4
+
+
 def test_a_run_that_began_with_a_deadline_of_ten_seconds_keeps_it(tmp_path):
     simulate(tmp_path, versions=2, deadline_s=10.0, **ROUNDS)
     assert simulate(tmp_path, versions=4, **ROUNDS).clients["updates"].iloc[0] == 0
