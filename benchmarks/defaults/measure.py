@@ -76,7 +76,6 @@ SMALL = [
 CNN = {
     "training": ADAM,
     "partition": {"kind": "dirichlet-by-class", "examples_per_client": 200},
-    "evaluation.by_client": True,
     "evaluation.examples": 2000,
 }
 SHAKESPEARE = {
