@@ -240,9 +240,12 @@ class Ledger(RunEntry):
         """
         row = (failure.update_id, failure.client, failure.worker, failure.reason, time.time())
         known = "SELECT 1 FROM failures WHERE assignment_id = ?"
+        newer = "UPDATE failures SET reason = ? WHERE assignment_id = ?"
         last = "SELECT MAX(rowid) FROM failures WHERE client = ?"
         with self._transaction():
             if self.query(known, failure.update_id):
+                if not again:  # a site has a new reason, such as a proposal that has just arrived
+                    self._db.execute(newer, (failure.reason, failure.update_id))
                 return
             ((before,),) = self.query(last, failure.client)
             most = MAX_ASKED if asked else MAX_UNASKED
