@@ -67,8 +67,9 @@ def test_the_stored_file_loads_into_the_tasks_model(tmp_path: Path) -> None:
 
 
 def test_tensors_have_statistics_but_a_dataset_is_refused(tmp_path: Path) -> None:
-    answer = statistics_of(load_task(plan_of(tmp_path, "Pair")), "r", SharedStatistics(), [])
+    allowed = SharedStatistics(noise=0.0)
+    answer = statistics_of(load_task(plan_of(tmp_path, "Pair")), "r", allowed, b"secret")
     assert [column.mean for column in answer.columns] == [39.0, 40.0]
     assert answer.classes == {"0": 20, "1": 20}
     with pytest.raises(Withheld, match="not a stream or a Dataset"):
-        statistics_of(load_task(plan_of(tmp_path, "Items")), "r", SharedStatistics(), [])
+        statistics_of(load_task(plan_of(tmp_path, "Items")), "r", allowed, b"secret")
