@@ -40,6 +40,7 @@ from fluffle.results.run import Run
 from fluffle.results.run_folders import check_folder, read_summary, run_folder
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.tables.aggregation import DEADLINE_S
 from fluffle.simulation.recorded import settle
 
 _log = logging.getLogger(__name__)
@@ -89,7 +90,8 @@ def _experiment_of(request: Request) -> Experiment:
         "task": {"name": NAME, "clients": request.nodes.count},
         "training": {"keep_state": True},
         "participation": {"mode": "cohort"},
-        "aggregation": {"strategy": f"{server_file}.py:app"},
+        # The ServerApp has its own time-outs. Stored runs have this deadline, and must continue.
+        "aggregation": {"strategy": f"{server_file}.py:app", "deadline_s": DEADLINE_S},
         "evaluation": {"every_updates": 1},
     }
     document = request.with_settings(document)
