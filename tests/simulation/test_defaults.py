@@ -239,3 +239,16 @@ def test_more_seeds_of_an_earlier_sweep_use_its_strategy(tmp_path):
     runs = json.loads((tmp_path / "sweep.json").read_text())["runs"]
     used = [fl.load(tmp_path / run["folder"]).experiment.aggregation.strategy for run in runs]
     assert used == ["fedbuff"] * 4
+
+
+def test_a_sweep_of_rounds_and_the_default_keeps_the_defaults_of_both(tmp_path, monkeypatch):
+    settings = {"task": Heights, "clients": 4, "versions": 2, "out": tmp_path, "progress": False}
+    modes = {"mode": ["cohort", "concurrent"]}
+    with monkeypatch.context() as earlier:  # the defaults of 0.3.0
+        earlier.setattr("fluffle.schemas.tables.aggregation.DEFAULT", "paced")
+        fl.sweep({"aggregation": {"deadline_s": 10.0}}, modes, seeds=1, **settings)
+    fl.sweep({}, modes, seeds=2, **settings)
+    runs = json.loads((tmp_path / "sweep.json").read_text())["runs"]
+    tables = [fl.load(tmp_path / run["folder"]).experiment.aggregation for run in runs]
+    assert len(tables) == 4
+    assert {(t.strategy, t.deadline_s) for t in tables} == {("fedbuff", 10.0), ("paced", 10.0)}

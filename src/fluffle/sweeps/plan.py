@@ -280,12 +280,15 @@ def _as_begun(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan
     runs get them too, because a table must not average over two strategies.
     """
     make = plan.make
-    began = _with_earlier_defaults(plan, known, folder)
-    if make is None or began is None:
+    earlier = _with_earlier_defaults(plan, known, folder)
+    if make is None or not earlier:
         return plan
 
     def as_begun(cell: Cell) -> Cell:
         experiment = cell.resolved.experiment
+        began = earlier.get(experiment.participation.mode)
+        if began is None:
+            return cell
         table = aggregation_as_begun(experiment, began, plan.is_earlier)
         experiment = experiment.model_copy(update={"aggregation": table})
         return replace(cell, resolved=replace(cell.resolved, experiment=experiment))
@@ -297,15 +300,18 @@ def _as_begun(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan
 
 def _with_earlier_defaults(
     plan: SweepPlan, known: Sequence[Cell], folder: Path
-) -> Experiment | None:
-    """Returns the experiment of a known run that began with other defaults; None if none did."""
+) -> dict[str, Experiment]:
+    """For each mode, returns the experiment of a known run that began with other defaults. Rounds
+    and asynchronous runs have different defaults.
+    """
+    earlier: dict[str, Experiment] = {}
     planned = {cell.folder: cell for cell in plan.cells}
     for cell in known:
         given = (planned.get(cell.folder) or _made_again(cell, plan, folder)).resolved.experiment
         began = cell.resolved.experiment
         if aggregation_as_begun(given, began, plan.is_earlier) != given.aggregation:
-            return began
-    return None
+            earlier.setdefault(began.participation.mode, began)
+    return earlier
 
 
 def _identity(settings: Settings, seed: int) -> str:
