@@ -319,6 +319,10 @@ class _Step:
     def _after_lap(self, delay: float) -> Course:
         """Returns the course, with a new gain if a training's time has passed since the last."""
         course = self._course
+        newcomers = self._new.keys() - self._before.keys()
+        if any(self._share(self._changed[entry]) > 0.5 for entry in newcomers):
+            # The gain has followed the way to an optimum that most of the examples do not share.
+            return replace(course, gain=MAX_GAIN, lap_versions=1.0)
         if course.lap_versions < delay:
             return replace(course, lap_versions=course.lap_versions + 1)
         gain = course.gain * self._trail.straightness(course.lap_versions)

@@ -498,7 +498,9 @@ def balanced(table, model, buffer, memory):
     mean_age = sum(u["examples"] / n * age(u) for u in last)
     deviation = math.sqrt(sum(u["examples"] / n * (age(u) - mean_age) ** 2 for u in last))
     delay = max(mean_age, at_first)
-    if p["lap"] >= delay:
+    if any(2 * u["examples"] > n for u in buffer if u["client"] not in earlier):
+        p["gain"], p["lap"] = 3, 0
+    elif p["lap"] >= delay:
         first, second = (on_trail(p["trail"], p["t"] - laps * p["lap"]) for laps in (2, 1))
         if first != second:
             a, b = math.dist(first, second), math.dist(second, x)
