@@ -180,9 +180,9 @@ def test_a_crash_between_file_and_transaction_leaves_bytes_that_harm_nobody(
 
 
 def test_version_0_stays_to_replay_from(tmp_path: Path) -> None:
-    federation = Federation(tmp_path, aggregation={"keep_versions": 1})
+    federation = Federation(tmp_path, aggregation={"strategy": "paced", "keep_versions": 1})
     federation.finish()
-    names = sorted(path.name[:13] for path in (tmp_path / "weights").glob("model-*"))
+    names = sorted(path.name[:13] for path in (tmp_path / "weights").iterdir())
     assert names == ["model-v000000", "model-v000006"]
 
 

@@ -155,14 +155,14 @@ def test_a_file_that_cannot_be_deleted_is_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given
-    federation = Federation(tmp_path)
+    federation = Federation(tmp_path, aggregation={"strategy": "paced"})  # stores only models
 
     def refuse(path: Path, missing_ok: bool = False) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted", str(path))
 
     monkeypatch.setattr(Path, "unlink", refuse)
     # When, then
-    with pytest.raises(UserError, match=r"cannot delete .*-v0.*msgpack: Operation not permitted"):
+    with pytest.raises(UserError, match=r"cannot delete .*model-v0.*: Operation not permitted"):
         federation.finish()
 
 
