@@ -354,11 +354,6 @@ class Coordinator:
         """Returns the objects of the run that a user may have written."""
         return self._strategy, self._trigger, self._selector.selection
 
-    @property
-    def strategy(self) -> Strategy:
-        """The strategy that makes the versions."""
-        return self._strategy
-
     def elapsed_s(self, now: float) -> float:
         """Returns the run's duration so far in seconds, including earlier starts."""
         return self._timers.elapsed_s(now)

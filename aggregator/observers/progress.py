@@ -58,7 +58,8 @@ class Progress(Observer):
                 self._left_out = 0
 
     def _say_formula(self, state: State) -> None:
-        if note := memory_note(self._coordinator.strategy, state):
+        strategy, _, _ = self._coordinator.plugins()
+        if note := memory_note(strategy, state):
             # This module's logger is off beside a live display, but this line must show.
             logging.getLogger(memory_note.__module__).info(note)
 

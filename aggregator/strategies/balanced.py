@@ -29,7 +29,7 @@ from typing import Literal
 
 import numpy as np
 
-from fluffle.aggregator.strategies.base import State, Strategy, model_of
+from fluffle.aggregator.strategies.base import State, Strategy, innermost, model_of
 from fluffle.aggregator.strategies.fedopt import FedOpt
 from fluffle.aggregator.strategies.fold import Sum, add_all_scaled, squared_norm
 from fluffle.aggregator.strategies.last_deltas import (
@@ -159,7 +159,7 @@ def memory_note(strategy: Strategy, state: State) -> str | None:
     """Returns the line that says which formula a run with this first state has; None for other
     strategies.
     """
-    strategy = getattr(strategy, "inner", strategy)
+    strategy = innermost(strategy)
     if not isinstance(strategy, Balanced):
         return None
     if remembers(state):

@@ -136,6 +136,12 @@ class Evaluating(Protocol):
         ...
 
 
+def innermost(strategy: Strategy) -> Strategy:
+    """Returns the strategy inside all wrappers."""
+    inner: Strategy | None = getattr(strategy, "inner", None)
+    return strategy if inner is None else innermost(inner)
+
+
 def listener_of(strategy: Strategy) -> Evaluating | None:
     """Returns the strategy that receives evaluations: this strategy, or the strategy that it wraps.
     Returns None if no strategy needs evaluations.

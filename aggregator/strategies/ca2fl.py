@@ -21,7 +21,6 @@ changed in place, so that the ledger writes only new arrays.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -36,6 +35,7 @@ from fluffle.aggregator.strategies.operations import (
     add_rows,
     add_to_buffer,
     buffered,
+    entry_of,
     is_non_trainable,
     server_step,
     sum_of,
@@ -148,12 +148,3 @@ class Ca2flParameters(OptimizerParameters):
 def mean_delta(state: Mapping[str, Array], key: str, part: slice) -> Sum:
     """For one tensor, returns a slice of h, the mean of all clients' last deltas."""
     return np.asarray(state[_MEAN + key], np.float64).reshape(-1)[part]
-
-
-def entry_of(client: str) -> str:
-    """Returns the name under which the client's tensors are stored. The name has only characters
-    that file names may have.
-    """
-    if client.isdecimal():
-        return client
-    return "x" + hashlib.sha256(client.encode()).hexdigest()[:16]

@@ -13,9 +13,8 @@ from dataclasses import astuple, dataclass, field
 import numpy as np
 
 from fluffle.aggregator.strategies.base import State, model_of
-from fluffle.aggregator.strategies.ca2fl import entry_of
 from fluffle.aggregator.strategies.fold import Sum, cast_like
-from fluffle.aggregator.strategies.operations import is_exact
+from fluffle.aggregator.strategies.operations import entry_of, is_exact
 from fluffle.aggregator.strategies.trail import WATCHED_VALUES
 from fluffle.schemas import ClientUpdate, Tensors
 

@@ -4,6 +4,7 @@ Because of them, each algorithm reads like its paper.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal
@@ -56,6 +57,15 @@ def is_exact(key: str, array: Array) -> bool:
     copied, because they have no mean, and because float64 cannot represent all integers.
     """
     return is_non_trainable(key) and not is_float(array)
+
+
+def entry_of(client: str) -> str:
+    """Returns the name under which the client's tensors are stored. The name has only characters
+    that file names may have.
+    """
+    if client.isdecimal():
+        return client
+    return "x" + hashlib.sha256(client.encode()).hexdigest()[:16]
 
 
 def refuse_without_noise(weights: Tensors, table: str) -> None:

@@ -5,10 +5,9 @@ wrappers to the strategy.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from fluffle.aggregator.mechanisms.noise import NoiseSource
-from fluffle.aggregator.strategies.base import Parameters, Strategy, listener_of
+from fluffle.aggregator.strategies.base import Parameters, Strategy, innermost, listener_of
 from fluffle.aggregator.strategies.clipping import AdaptiveNorm
 from fluffle.aggregator.strategies.custom import CustomStrategy, custom_strategy
 from fluffle.aggregator.strategies.extras import check_fits, is_built_in, methods_of
@@ -54,11 +53,10 @@ def make_strategy(
     return Masked.around(strategy, experiment)
 
 
-def users_own(strategy: Any) -> CustomStrategy | None:
+def users_own(strategy: Strategy) -> CustomStrategy | None:
     """Returns the user's strategy within these wrappers; None if the strategy is built in."""
-    while strategy is not None and not isinstance(strategy, CustomStrategy):
-        strategy = getattr(strategy, "inner", None)
-    return strategy
+    inside = innermost(strategy)
+    return inside if isinstance(inside, CustomStrategy) else None
 
 
 def protected(

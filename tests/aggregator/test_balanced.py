@@ -9,8 +9,8 @@ import pytest
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.balanced import MAX_CLIENTS, Balanced, memory_note, without_sites
 from fluffle.aggregator.strategies.base import model_of
-from fluffle.aggregator.strategies.ca2fl import entry_of
 from fluffle.aggregator.strategies.last_deltas import SAMPLE_BYTES, last_deltas
+from fluffle.aggregator.strategies.operations import entry_of
 from fluffle.aggregator.strategies.paced import Paced
 from fluffle.aggregator.verify.replay import replay
 from fluffle.base.sizes import MB
