@@ -28,7 +28,7 @@ class Constant(ArrayTask):
         if version == 1:
             here = Path(__file__).parent
             (here / "trains").touch()
-            while len([*here.parent.glob("*/trains")]) < 2:
+            while len([*here.parent.glob("*/trains")]) < 2 and not (here.parent / "ended").exists():
                 time.sleep(0.01)
         return {"value": np.full(1, VALUE, np.float32)}, 1, {"loss": 0.5}, None
 
@@ -49,7 +49,10 @@ def test_two_runs_at_the_same_time_use_their_own_file_of_the_same_name(tmp_path:
         code.mkdir()
         (code / "task.py").write_text(TASK.replace("VALUE", str(value)))
         run = RunContext(Experiment.model_validate(EXPERIMENT), code / "out", code=code)
-        return float(launch(run, display)["loss"])
+        try:
+            return float(launch(run, display)["loss"])
+        finally:
+            (tmp_path / "ended").touch()  # if this run has failed, the other one must not wait
 
     with Display("two runs", quiet=True) as display, ThreadPoolExecutor(2) as pool:
         assert list(pool.map(loss_with, (1, 2))) == [1.0, 2.0]

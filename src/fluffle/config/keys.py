@@ -21,6 +21,7 @@ from pydantic.fields import FieldInfo
 
 import fluffle.schemas.tables.steps
 from fluffle.base.errors import UserError, nearest, printable
+from fluffle.base.syntax import parsing
 from fluffle.base.toml_text import value_text
 from fluffle.schemas.experiment import Experiment
 from fluffle.schemas.tables.aggregation import (
@@ -118,8 +119,9 @@ def _keys_of(table: str, model: type[BaseModel]) -> list[Key]:
 @cache
 def _comments(model: type[BaseModel]) -> dict[str, str]:
     """Returns the ``#:`` comment above each field, as one line."""
-    lines = inspect.getsource(model).splitlines()
-    (made,) = ast.parse("\n".join(lines)).body
+    with parsing():
+        lines = inspect.getsource(model).splitlines()
+        (made,) = ast.parse("\n".join(lines)).body
     assert isinstance(made, ast.ClassDef)
     found = {}
     for statement in made.body:

@@ -12,13 +12,13 @@ import inspect
 import re
 import site
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 
 from fluffle.base.errors import UserError
+from fluffle.base.syntax import parsing
 from fluffle.plugins import user_code
 
 #: The bytes of files, by their paths in the experiment's folder, such as ``layers/attention.py``.
@@ -113,7 +113,7 @@ def _source_of(kind: type) -> str:
     """Returns a class's source text. Python does not know this text for a class in a notebook, but
     it knows the text of the class's functions.
     """
-    with suppress(OSError, TypeError):
+    with suppress(OSError, TypeError), parsing():
         return inspect.getsource(kind)
     texts = []
     for member in vars(kind).values():
@@ -147,7 +147,7 @@ def _with_imports(
 def _imported(content: bytes, path: Path, roots: Sequence[Path], own_first: bool) -> Iterator[Path]:
     """Yields the local files that a file imports. roots: the folders on the module path."""
     try:
-        with warnings.catch_warnings(action="ignore"):
+        with parsing():
             tree = ast.parse(content)
     except (SyntaxError, ValueError):  # loading the file reports the error
         return
