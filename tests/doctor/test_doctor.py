@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from fluffle.broker.admin.node import Node
 from fluffle.commands.app import app
-from fluffle.doctor.machine import find_backend
+from fluffle.doctor.machine import find_backend, find_gpu
 from tests.urls import user_of
 
 CHECKS = {
@@ -163,3 +163,18 @@ def test_a_broker_that_can(rabbitmq: Node, federation: str) -> None:
     assert f"user {user_of(rabbitmq.url)} may train" in broker["found"]
     assert f"no aggregator has used the federation {federation} yet" in broker["found"]
     assert found["troubles"]["cannot connect"].startswith("The broker answers")
+
+
+def test_a_user_of_pytorch_is_told_how_pytorch_gets_cuda(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", command(tmp_path, "nvidia-smi", "echo Tesla T4, 15360 MiB"))
+    (tmp_path / "torch.py").touch()  # a build that finds no card
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.syspath_prepend(tmp_path)
+    for module in ("tensorflow", "jax"):
+        monkeypatch.setitem(sys.modules, module, None)
+    found = find_gpu()
+    assert found.found.endswith("PyTorch can use none")
+    assert found.get.startswith("for PyTorch, install a build with CUDA")
+    assert "fluffle[gpu]" not in found.get

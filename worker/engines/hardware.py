@@ -13,14 +13,13 @@ from pathlib import Path
 from filelock import BaseFileLock, FileLock, Timeout
 
 from fluffle.schemas import UserError
-from fluffle.worker.engines.cards import Card, cards
+from fluffle.worker.engines.cards import VISIBLE, Card, amd_library, cards, chosen_names, keep_only
 from fluffle.worker.engines.interface import Engine
 
 _log = logging.getLogger(__name__)
 
 #: If this environment variable is true, the process ends instead of training on the CPU.
 REQUIRE_GPU = "FLUFFLE_REQUIRE_GPU"
-_VISIBLE = "CUDA_VISIBLE_DEVICES"
 CPU = "CPU"
 
 _device: str | None = None
@@ -80,10 +79,8 @@ def take_card(folder: Path) -> None:
 
     folder: the same for all processes that share the cards. They lock files in it.
     """
-    names = [str(number) for number in range(len(cards().visible))]
-    if _VISIBLE in os.environ:
-        names = os.environ[_VISIBLE].split(",")
-    visible = cards().visible[: len(names)]
+    names = chosen_names()
+    visible = cards().visible if names is None else cards().visible[: len(names)]
     if len(visible) < 2:
         return
     try:
@@ -91,7 +88,7 @@ def take_card(folder: Path) -> None:
     except OSError as error:
         number = secrets.randbelow(len(visible))
         _log.warning(f"The GPU is chosen at random, because {folder} cannot be used: {error}")
-    os.environ[_VISIBLE] = names[number].strip()
+    keep_only(number)
 
 
 def _free_card(visible: tuple[Card, ...], folder: Path) -> int:
@@ -119,7 +116,7 @@ def _device_of(engine: Engine) -> str:
 def _found(engine: Engine) -> str:
     """Returns the engine's device. Logs once if it is a GPU, or if a card is not used."""
     if (name := engine.gpu_name()) is not None:
-        first = os.environ.get(_VISIBLE, "0").partition(",")[0].strip()
+        first = (chosen_names() or ["0"])[0]
         device = f"GPU {first} ({name})" if first.isdecimal() else f"GPU ({name})"
         _log.info(f"This process uses {device}.")
         return device
@@ -134,10 +131,13 @@ def _found(engine: Engine) -> str:
 
 
 def _why_no_card() -> str:
+    if amd_library() is not None:
+        cause = cards().error or "no card is visible"
+        return f"this build of PyTorch cannot use an AMD card ({cause}). Check ROCm with rocminfo."
     if error := cards().error:
         return f"NVIDIA's driver does not work ({error}). Check the driver with nvidia-smi."
-    if _VISIBLE in os.environ:
-        return f"no card is visible with {_VISIBLE}={os.environ[_VISIBLE]!r}. Check this variable."
+    if VISIBLE in os.environ:
+        return f"no card is visible with {VISIBLE}={os.environ[VISIBLE]!r}. Check this variable."
     return (
         "no NVIDIA card was found. Install NVIDIA's driver, and for containers also the NVIDIA "
         "Container Toolkit."

@@ -20,4 +20,9 @@ def room_for_processes(engine: Engine) -> int:
     room = free // int(psutil.Process().memory_info().rss)
     if engine.gpu_name() is None:
         return room
-    return min(room, _ON_A_CARD * max(1, len(cards().visible)))
+    return min(room, room_on_cards())
+
+
+def room_on_cards() -> int:
+    """Returns how many processes may use the cards that this process can use."""
+    return _ON_A_CARD * max(1, len(cards().visible))

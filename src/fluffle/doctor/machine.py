@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import time
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
+from typing import NamedTuple
 
 from fluffle.base.cores import cores
 from fluffle.base.durable import sync
@@ -72,34 +74,67 @@ def find_backend() -> Finding:
     return Finding("backend", "ok", found, facts=facts)
 
 
-#: Counts each engine's GPUs, in a separate process.
-_COUNTS = {
-    "TensorFlow": "import tensorflow as t; print(len(t.config.list_physical_devices('GPU')))",
-    "JAX": "import jax; print(sum(d.platform == 'gpu' for d in jax.devices()))",
-    "Torch": "import torch; print(torch.cuda.device_count())",
+class _Engine(NamedTuple):
+    module: str
+    #: Prints the number of GPUs that the engine can use.
+    script: str
+    #: How to get the engine with CUDA.
+    with_cuda: str
+
+
+_ENGINES = {
+    "TensorFlow": _Engine(
+        "tensorflow",
+        "import tensorflow as t; print(len(t.config.list_physical_devices('GPU')))",
+        "pip install 'fluffle[gpu]'",
+    ),
+    "JAX": _Engine(
+        "jax",
+        "import jax; print(sum(d.platform == 'gpu' for d in jax.devices()))",
+        "pip install 'jax[cuda12]'",
+    ),
+    "PyTorch": _Engine(
+        "torch",
+        "import torch; print(torch.cuda.device_count())",
+        "install a build with CUDA from pytorch.org",
+    ),
 }
+#: Prints the GPU on which a ``TorchTask`` would train, or nothing.
+_OF_TORCH = "from fluffle.worker.engines.registry import TORCH; print(TORCH.gpu_name() or '')"
 
 
 def find_gpu() -> Finding:
-    """Returns the NVIDIA GPUs, and the engines that can use them."""
+    """Returns the GPUs, and the engines that can use them."""
     listed = _output("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader")
     if not listed:
-        text = "none: clients train on the CPU, each on one core"
-        return Finding("gpu", "note", text, facts={"cards": [], "usable": 0})
+        return _other_gpu()
     cards = listed.splitlines()
+    installed = [name for name, one in _ENGINES.items() if importlib.util.find_spec(one.module)]
     seen = {}
-    for engine, script in _COUNTS.items():
-        if importlib.util.find_spec(engine.lower()) is not None:
-            counted = _output(sys.executable, "-c", script, timeout_s=_IMPORT_S)
-            seen[engine] = int(counted) if counted.isdigit() else 0
+    for name in installed:
+        counted = _output(sys.executable, "-c", _ENGINES[name].script, timeout_s=_IMPORT_S)
+        seen[name] = int(counted) if counted.isdigit() else 0
     facts = {"cards": cards, "usable": max(seen.values(), default=0)}
     usable = ", ".join(f"{engine} can use {count or 'none'}" for engine, count in seen.items())
     found = f"{'; '.join(cards)}; {usable or 'no engine is installed'}"
-    remedy = (
-        "pip install 'fluffle[gpu]', or jax[cuda12] for the JAX engine. Both packages include "
-        "CUDA; the driver must be recent enough."
-    )
+    ways = "; ".join(f"for {name}, {_ENGINES[name].with_cuda}" for name in installed or _ENGINES)
+    remedy = f"{ways}. The packages include CUDA; the driver must be recent enough."
     return Finding.of("gpu", found, "" if facts["usable"] else remedy, facts)
+
+
+def _other_gpu() -> Finding:
+    """Returns Apple's or AMD's GPU, which only PyTorch uses."""
+    from fluffle.worker.engines.cards import amd_library
+
+    name = ""
+    may_have_one = platform.system() == "Darwin" or amd_library() is not None
+    if may_have_one and importlib.util.find_spec("torch") is not None:
+        name = _output(sys.executable, "-c", _OF_TORCH, timeout_s=_IMPORT_S)
+    if not name:
+        text = "none: clients train on the CPU, each on one core"
+        return Finding("gpu", "note", text, facts={"cards": [], "usable": 0})
+    found = f"{name}; a TorchTask trains on it, and Keras models train on the CPU"
+    return Finding("gpu", "ok", found, facts={"cards": [name], "usable": 1})
 
 
 def find_memory() -> Finding:

@@ -27,6 +27,17 @@ int cuDeviceGetName(char *name, int size, int device) { snprintf(name, size, "To
 int cuDeviceGetPCIBusId(char *id, int size, int at) { snprintf(id, size, "%d", at); return 0; }
 int cuDeviceGetUuid(char *id, int device) { return 0; }
 """
+AMD_DRIVER = DRIVER.replace("cuDeviceGetCount", "hipGetDeviceCount").replace("int cu", "int hip")
+#: Prints the variable of AMD's cards, and for how many processes the cards have room.
+ROOM = """
+import os, pathlib, sys
+from fluffle.worker.engines.hardware import take_card
+from fluffle.worker.engines.room import room_on_cards
+before = room_on_cards()
+take_card(pathlib.Path(sys.argv[1]))
+print(os.environ.get("HIP_VISIBLE_DEVICES"), before, room_on_cards(), flush=True)
+sys.stdin.read()
+"""
 TAKE = """
 import os, pathlib, sys
 from fluffle.worker.engines.hardware import take_card
@@ -70,11 +81,13 @@ def stack() -> Iterator[ExitStack]:
         yield opened
 
 
-def take(stack: ExitStack, folder: Path, environment: dict[str, str]) -> tuple[str, ExitStack]:
+def take(
+    stack: ExitStack, folder: Path, environment: dict[str, str], script: str = TAKE
+) -> tuple[str, ExitStack]:
     """Start a process that takes a card. Returns the card, and what ends the process."""
     own = stack.enter_context(ExitStack())
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    command = [sys.executable, "-c", TAKE, folder]
+    command = [sys.executable, "-c", script, folder]
     process = own.enter_context(subprocess.Popen(command, env=environment, text=True, **pipes))
     return process.stdout.readline().strip(), own
 
@@ -94,6 +107,28 @@ def test_only_cards_that_the_user_has_made_visible_are_taken(
     chosen = driver | {"CUDA_VISIBLE_DEVICES": "5,GPU-8f"}
     assert [take(stack, tmp_path, chosen)[0] for _ in range(2)] == ["5", "GPU-8f"]
     assert take(stack, tmp_path, driver | {"DRIVER_CARDS": "1"})[0] == "None"
+
+
+def test_a_process_that_has_taken_a_card_counts_only_this_card(
+    driver: dict[str, str], stack: ExitStack, tmp_path: Path
+) -> None:
+    assert take(stack, tmp_path, driver | {"DRIVER_CARDS": "4"}, ROOM)[0] == "None 8 2"
+
+
+def test_processes_spread_over_the_cards_of_amd(
+    driver: dict[str, str], stack: ExitStack, tmp_path: Path
+) -> None:
+    """As in PyTorch's build for AMD, a library of the package is linked to the driver."""
+    folder = tmp_path / "torch" / "lib"
+    folder.mkdir(parents=True)
+    (folder.parent / "__init__.py").touch()
+    build = ["cc", "-shared", "-fPIC", "-x", "c", "-", "-o"]
+    subprocess.run([*build, folder / "libamdhip64.so"], input=AMD_DRIVER, text=True, check=True)
+    linked = ["-Wl,--no-as-needed,-rpath,$ORIGIN", f"-L{folder}", "-lamdhip64"]
+    subprocess.run([*build, folder / "libc10_hip.so", *linked], input="", text=True, check=True)
+    amd = driver | {"LD_LIBRARY_PATH": "", "PYTHONPATH": str(tmp_path)}
+    assert take(stack, tmp_path, amd, ROOM)[0] == "0 4 2"
+    assert take(stack, tmp_path, amd | {"HIP_VISIBLE_DEVICES": "3,5"}, ROOM)[0] == "5 4 2"
 
 
 def test_without_a_folder_for_locks_a_process_still_gets_a_card(
