@@ -46,7 +46,7 @@ pytest = variables=$$(scripts/provide-rabbitmq) && env $$variables TMPDIR=$$(scr
 WITH_THOROUGH := -m 'not (compose or cluster or nightly)'
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-thorough test-extras test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle lint fuzz fuzz-live format \
+.PHONY: help run test test-thorough test-extras test-cards test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle lint fuzz fuzz-live format \
   bench bench-peers broker docs wheel images sbom lock clean
 
 help: ## List all commands
@@ -65,6 +65,9 @@ test-thorough: $(DEV) ## Run what `make test` leaves out or shortens (pytest.mar
 
 test-extras: $(EXTRAS)/installed.stamp ## Test with Flower, PyTorch, scikit-learn, MLflow, W&B and TensorBoard, in .venv-extras
 	@$(call pytest,$(EXTRAS)) --extras $(WITH_THOROUGH) $(TESTS) $(ARGS)
+
+test-cards: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in for CUDA and MPS (FLUFFLE_TORCH_STANDIN=FOLDER)
+	@scripts/test-cards $(EXTRAS)/bin/pytest $(ARGS)
 
 test-all: test test-thorough test-extras ## Run test, test-thorough and test-extras, as CI does
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from torch import nn
 
     from fluffle.worker.engines.torch.trainer import TorchTrainer
+
+T = TypeVar("T")
 
 
 class TorchEngine(Engine):
@@ -50,6 +52,8 @@ class TorchEngine(Engine):
     def why_no_gpu(self) -> str:
         import torch
 
+        if torch.version.hip is not None:
+            return f"PyTorch cannot use ROCm {torch.version.hip}. Check AMD's driver."
         if torch.version.cuda is None:
             return "this build of PyTorch has no CUDA. Install a build with CUDA from pytorch.org."
         return f"PyTorch cannot use CUDA {torch.version.cuda}. Check NVIDIA's driver."
@@ -58,13 +62,13 @@ class TorchEngine(Engine):
         from fluffle.worker.engines.torch import dry_run
 
         plan = Plan.of(experiment, "delta", code=task.code_dir)
-        trying(task, lambda: dry_run.check(plan, experiment))
+        _trying(task, lambda: dry_run.check(plan, experiment))
         check_clients(task, experiment)
 
     def make_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
             from fluffle.worker.engines.torch.trainer import TorchTrainer
-        return trying(load_task(plan), lambda: TorchTrainer(plan))
+        return _trying(load_task(plan), lambda: TorchTrainer(plan))
 
     def trial(self, plan: Plan) -> Trial | None:
         from fluffle.worker.engines.torch.trial import trial_of
@@ -78,7 +82,7 @@ class TorchEngine(Engine):
         trainer = self.make_trainer(plan)
         from fluffle.worker.engines.torch import dry_run
 
-        trying(trainer.task, lambda: dry_run.try_once(trainer))
+        _trying(trainer.task, lambda: dry_run.try_once(trainer))
         return trainer
 
     def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> nn.Module:
@@ -108,6 +112,14 @@ class TorchEngine(Engine):
         if any(str(name).startswith("trainable/") for name in arrays):
             return super().initial_of_arrays(plan, arrays)
         return _from_state_dict(plan, arrays)
+
+
+def _trying(task: Task, action: Callable[[], T]) -> T:
+    """As ``trying``, for code that may run on a card."""
+    from fluffle.worker.engines.torch.remedies import naming_remedies
+
+    with naming_remedies():
+        return trying(task, action)
 
 
 def _from_state_dict(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:

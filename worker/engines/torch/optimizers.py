@@ -17,7 +17,8 @@ from fluffle.base.errors import nearest, printable
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Gradient
-from fluffle.worker.engines.torch.tensors import array_of, tensor_of
+from fluffle.worker.engines.torch.copies import arrays_of
+from fluffle.worker.engines.torch.tensors import tensor_of
 from fluffle.worker.torch_internals import add_to_each
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.seeds import Purpose, optimizer_group
@@ -47,6 +48,8 @@ class LocalOptimizer:
         self._clips = _clips_in(options)
         self._keeps = table.optimizer_state == "keep"
         self._scales_loss = scales_loss
+        if scales_loss:
+            _check_scaling(self._parameters[0].device)
         is_plain = table.optimizer.lower() == "sgd" and not (table.momentum or options)
         #: None for plain SGD. ``torch.optim`` takes seconds to import its compiler, and longer for
         #: a step than a small model needs.
@@ -80,12 +83,13 @@ class LocalOptimizer:
         """Returns the optimizer's state that the client keeps for its next training."""
         if not self._keeps or self._inner is None:
             return {}
-        return {
-            f"{optimizer_group(purpose)}/{place}/{key}": array_of(torch.as_tensor(value))
+        state = {
+            f"{optimizer_group(purpose)}/{place}/{key}": torch.as_tensor(value)
             for place, values in self._inner.state_dict()["state"].items()
             for key, value in values.items()
             if value is not None
         }
+        return dict(zip(state, arrays_of([*state.values()]), strict=True))
 
     def step(self, loss: torch.Tensor, change: Change | None) -> None:
         """Compute the gradients of this loss, change and clip them, and update the weights."""
@@ -132,6 +136,15 @@ class LocalOptimizer:
         else:
             self._scaler.step(self._inner)
             self._scaler.update()
+
+
+def _check_scaling(device: torch.device) -> None:
+    """Raises: UserError if PyTorch's ``GradScaler`` does not work on this device."""
+    if device.type == "mps" and torch.__version__ < (2, 8):
+        raise UserError(
+            "on Apple's MPS, mixed_precision = 'float16' needs PyTorch 2.8, but this is "
+            f"{torch.__version__}. Upgrade PyTorch, or remove mixed_precision."
+        )
 
 
 def _clips_in(options: dict[str, Any]) -> dict[str, float]:

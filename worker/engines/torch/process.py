@@ -14,9 +14,10 @@ import torch
 def device() -> torch.device:
     """Returns the device on which this process trains."""
     if torch.cuda.is_available():
-        # Otherwise cuDNN may choose kernels whose results differ from run to run.
-        torch.backends.cudnn.deterministic = True
-        torch.backends.cudnn.benchmark = False
+        # Otherwise cuDNN may choose kernels whose results differ from run to run. With
+        # ``benchmark``, the user has asked for the fastest kernels instead.
+        if not torch.backends.cudnn.benchmark:
+            torch.backends.cudnn.deterministic = True
         return torch.device("cuda")
     hides_gpus = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
     if torch.backends.mps.is_available() and not hides_gpus:

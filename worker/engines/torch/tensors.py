@@ -22,14 +22,6 @@ def tensor_of(array: NDArray[Any]) -> torch.Tensor:
     return torch.from_numpy(array)
 
 
-def assign(tensor: torch.Tensor, array: NDArray[Any]) -> None:
-    """Give a tensor the values of an array with its shape and dtype."""
-    if tensor.is_cpu:  # ``tensor_of`` would first copy a version, whose arrays are read-only
-        np.copyto(view_of(tensor), array)
-    else:
-        tensor.detach().copy_(tensor_of(array))
-
-
 def view_of(tensor: torch.Tensor) -> NDArray[Any]:
     """Returns an array, which shares the memory of a tensor on the CPU."""
     if tensor.dtype == torch.bfloat16:

@@ -22,11 +22,12 @@ from torch import nn
 from fluffle.base.generators import seeded
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
-from fluffle.schemas.tensors import DTYPES, Array, is_bounded, spec
+from fluffle.schemas.tensors import DTYPES, is_bounded, spec
 from fluffle.worker.engines.torch.batches import Batches
+from fluffle.worker.engines.torch.copies import arrays_of, assign
 from fluffle.worker.engines.torch.objective import Objective
 from fluffle.worker.engines.torch.process import on_one_core
-from fluffle.worker.engines.torch.tensors import array_of, assign, view_of
+from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
 from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.torch_internals import buffers_of
@@ -42,7 +43,7 @@ def new_model(task: TorchTask, seed: int) -> nn.Module:
         if not isinstance(model, nn.Module):
             kind = "nothing" if model is None else f"a {type(model).__name__}"
             raise UserError(f"model() returned {kind}. Return a torch.nn.Module.")
-        model.to(_CPU)
+        _move(model, _CPU)
         is_lazy = any(map(nn.parameter.is_lazy, chain(model.parameters(), model.buffers())))
     if is_lazy:
         _call_once(task, model, seed)
@@ -65,10 +66,18 @@ class _Place(NamedTuple):
     key: str
     module: nn.Module
     attribute: str
+    #: The other layers that share the tensor, each with its attribute.
+    sharing: list[tuple[nn.Module, str]]
 
     @property
     def tensor(self) -> torch.Tensor:
         return getattr(self.module, self.attribute)
+
+    def put(self, tensor: torch.Tensor) -> None:
+        """Give this tensor to all layers that share the place."""
+        for module, attribute in ((self.module, self.attribute), *self.sharing):
+            if getattr(module, attribute) is not tensor:
+                setattr(module, attribute, tensor)
 
 
 class Weights:
@@ -77,7 +86,7 @@ class Weights:
     def __init__(self, model: nn.Module, table: WeightsTable | None, device: torch.device) -> None:
         """Freeze what the table says, and move the model to the device. Raises: UserError."""
         state = model.state_dict(keep_vars=True)
-        _check_state(state, device)
+        _check_state(state)
         in_state = {id(tensor) for tensor in state.values()}
         places = _places_of(model)
         keys = {key: id(tensor) for key, tensor in state.items() if id(tensor) in places}
@@ -112,7 +121,8 @@ class Weights:
         self.first = self.read()
         self.spec = spec(self.first)
         self.travel = Travel(self.first, self.groups)
-        self._model = model.to(device)
+        self._model = model
+        _move(model, device)
         self._unsent_values = [place.tensor.clone() for place in self._unsent]
         #: The layers' attributes, such as a hidden state, and what they are in a new model.
         self._attributes = [(one, one.copy()) for one in _attributes_of(model)]
@@ -126,12 +136,14 @@ class Weights:
 
     def read(self) -> Tensors:
         """Returns the whole model as it is now."""
-        return {name: self._array(name, place) for name, place in self._places.items()}
+        changing = self._changing()
+        arrays = map(as_tensor, changing, arrays_of([*changing.values()]))
+        whole = self._constant | dict(zip(changing, arrays, strict=True))
+        return {name: whole[name] for name in self._places}
 
-    def _array(self, name: str, place: _Place) -> Array:
-        if name in self._constant:
-            return self._constant[name]
-        return as_tensor(name, array_of(place.tensor))
+    def _changing(self) -> dict[str, torch.Tensor]:
+        places = self._places.items()
+        return {name: place.tensor for name, place in places if name not in self._constant}
 
     def load(self, whole: Tensors) -> None:
         """Give the model these weights, and remove the traces of earlier batches."""
@@ -139,10 +151,9 @@ class Weights:
             attributes.clear()
             attributes.update(first)
         for place, value in zip(self._unsent, self._unsent_values, strict=True):
-            setattr(place.module, place.attribute, value.clone())
-        for name, place in self._places.items():
-            if name not in self._constant:
-                assign(place.tensor, own_array(name, whole[name]))
+            place.put(value.clone())
+        changing = self._changing()
+        assign([*changing.values()], [own_array(name, whole[name]) for name in changing])
 
     def set_mode(self, training: bool) -> None:
         """Call the model's ``train`` or ``eval``. A layer with frozen statistics never trains."""
@@ -172,11 +183,32 @@ def _places_of(model: nn.Module) -> dict[int, _Place]:
     """Returns the first place of each parameter and buffer, by the tensor's id."""
     places: dict[int, _Place] = {}
     for path, module in model.named_modules():
-        own = chain(module.named_parameters(recurse=False), module.named_buffers(recurse=False))
+        options = {"recurse": False, "remove_duplicate": False}
+        own = chain(module.named_parameters(**options), module.named_buffers(**options))
         for attribute, tensor in own:
             key = f"{path}.{attribute}" if path else attribute
-            places.setdefault(id(tensor), _Place(key, module, attribute))
+            if id(tensor) in places:
+                places[id(tensor)].sharing.append((module, attribute))
+            else:
+                places[id(tensor)] = _Place(key, module, attribute, [])
     return places
+
+
+def _move(model: nn.Module, device: torch.device) -> None:
+    """Like ``model.to``, which would give each layer its own copy of a shared buffer.
+
+    Raises: UserError if the device cannot hold a tensor.
+    """
+    places = _places_of(model).values()
+    for place in places:
+        if device.type == "mps" and place.tensor.dtype == torch.float64:
+            raise UserError(
+                f"the weight {place.key} has the dtype float64, which Apple's MPS lacks. Use "
+                "float32, or train on the CPU with CUDA_VISIBLE_DEVICES=-1."
+            )
+    model.to(device)
+    for place in places:
+        place.put(place.tensor)
 
 
 def _attributes_of(model: nn.Module) -> Iterator[dict[str, Any]]:
@@ -211,8 +243,8 @@ def _has_frozen_buffers(module: nn.Module, groups: dict[int, Group]) -> bool:
     return all(groups.get(id(buffer)) == "freeze" for buffer in statistics)
 
 
-def _check_state(state: dict[str, object], device: torch.device) -> None:
-    """Raises: UserError if a message or the device cannot hold an entry of this ``state_dict``."""
+def _check_state(state: dict[str, object]) -> None:
+    """Raises: UserError if a message cannot hold an entry of this ``state_dict``."""
     for key, value in state.items():
         if not isinstance(value, torch.Tensor) or key.endswith("_extra_state"):
             raise UserError(
@@ -223,9 +255,4 @@ def _check_state(state: dict[str, object], device: torch.device) -> None:
             raise UserError(
                 f"the weight {key} cannot be sent, because it is not a dense tensor of "
                 f"{', '.join(DTYPES)}. For complex numbers, store torch.view_as_real(…)."
-            )
-        if device.type == "mps" and value.dtype == torch.float64:
-            raise UserError(
-                f"the weight {key} has the dtype float64, which Apple's MPS lacks. Use float32, or "
-                "train on the CPU with CUDA_VISIBLE_DEVICES=-1."
             )

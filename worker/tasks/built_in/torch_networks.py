@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache, partial
 
 import torch
 from torch import nn
@@ -93,8 +94,18 @@ def shifted(pictures: torch.Tensor, most: int, flips: bool) -> torch.Tensor:
     """
     count, height, width, _ = pictures.shape
     padded = nn.functional.pad(pictures, (0, 0, most, most, most, most))
-    rows = torch.randint(2 * most + 1, (count, 1)) + torch.arange(height)
-    columns = torch.randint(2 * most + 1, (count, 1)) + torch.arange(width)
+    # For indices that were made on the host, the host would wait for the card.
+    up_to = partial(torch.arange, device=pictures.device)
+    moves = partial(torch.randint, 2 * most + 1, (count, 1), device=pictures.device)
+    rows = moves() + up_to(height)
+    columns = moves() + up_to(width)
     if flips:
-        columns = torch.where(torch.rand(count, 1) < 0.5, columns.flip(1), columns)
-    return padded[torch.arange(count)[:, None, None], rows[:, :, None], columns[:, None, :]]
+        is_flipped = torch.rand(count, 1, device=pictures.device) < 0.5
+        columns = torch.where(is_flipped, columns.flip(1), columns)
+    return padded[up_to(count)[:, None, None], rows[:, :, None], columns[:, None, :]]
+
+
+@cache
+def constant(values: tuple[float, ...], device: torch.device, dtype: torch.dtype) -> torch.Tensor:
+    """Returns these numbers as a tensor, which is copied to a card only once."""
+    return torch.tensor(values, dtype=dtype, device=device)

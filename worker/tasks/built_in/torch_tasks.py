@@ -57,8 +57,10 @@ class _ResNet(_StoredTorchTask):
         return shifted(x, 4, flips=self.data != "svhn")
 
     def preprocess(self, x: Nested) -> Nested:
+        from fluffle.worker.tasks.built_in.torch_networks import constant
+
         x = x / 255
-        mean, deviation = map(x.new_tensor, _COLOURS[self.data])
+        mean, deviation = (constant(one, x.device, x.dtype) for one in _COLOURS[self.data])
         return ((x - mean) / deviation).permute(0, 3, 1, 2).contiguous()
 
 

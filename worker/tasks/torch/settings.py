@@ -18,6 +18,7 @@ class TorchSettings:
     only_warns: bool = False
     matmul_precision: str = "highest"
     cudnn_uses_tf32: bool = True
+    cudnn_benchmarks: bool = False
 
     @classmethod
     def here(cls) -> TorchSettings:
@@ -29,6 +30,7 @@ class TorchSettings:
             dtype=str(torch.get_default_dtype()).removeprefix("torch."),
             is_deterministic=torch.are_deterministic_algorithms_enabled(),
             only_warns=torch.is_deterministic_algorithms_warn_only_enabled(),
+            cudnn_benchmarks=torch.backends.cudnn.benchmark,
         )
         with suppress(RuntimeError):  # PyTorch refuses to answer if ``fp32_precision`` was set
             found = replace(found, matmul_precision=torch.get_float32_matmul_precision())
@@ -46,3 +48,4 @@ class TorchSettings:
         torch.use_deterministic_algorithms(self.is_deterministic, warn_only=self.only_warns)
         torch.set_float32_matmul_precision(self.matmul_precision)
         torch.backends.cudnn.allow_tf32 = self.cudnn_uses_tf32
+        torch.backends.cudnn.benchmark = self.cudnn_benchmarks

@@ -1,0 +1,5 @@
+"""These tests need the stand-in for a card that ``make test-cards`` starts."""
+
+import os
+
+collect_ignore_glob = [] if os.environ.get("STANDIN") else ["test_*.py"]

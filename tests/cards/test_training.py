@@ -1,0 +1,176 @@
+"""On a card, a turn gives the weights that it gives on the CPU, and seldom waits for the card."""
+
+from __future__ import annotations
+
+import os
+import platform
+from functools import partial
+from typing import Any
+
+import pytest
+import standin
+import torch
+from torch import nn
+
+import fluffle as fl
+from fluffle.doctor.machine import find_gpu
+from fluffle.worker.engines.registry import TORCH
+from fluffle.worker.engines.torch.process import device
+from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
+from fluffle.worker.tasks.torch.settings import TorchSettings
+from fluffle.worker.training.interface import Job
+from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of
+
+DATA = pictures(48)
+JOB = Job("1", turn=1)
+IS_MPS = os.environ["STANDIN"] == "mps"
+only_mps = pytest.mark.skipif(not IS_MPS, reason="only for MPS")
+only_cuda = pytest.mark.skipif(IS_MPS, reason="only for CUDA")
+
+
+def trainer_for(model: Any, data: Any = DATA, settings: Any = None, **members: Any) -> Any:
+    usual = {"batch_size": 8, "epochs": 1, "optimizer": "sgd", "learning_rate": 0.05}
+    return trainer_of(fl.torch_task(model, data, data, **members), **usual | (settings or {}))
+
+
+def linear() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(36, 4))
+
+
+def assert_equals_a_loop_on_the_cpu(trainer: Any, loss_of: Any) -> None:
+    """loss_of: a function of the model, the inputs and the targets."""
+    assert next(trainer.model.parameters()).device.type == os.environ["STANDIN"]
+    model = TORCH.model(trainer.plan, trainer.initial()).train()
+    trainer.train(trainer.initial(), Job("0", 1))  # must leave no trace
+    trained = trainer.train(trainer.initial(), JOB)
+    rng = JOB.streams(trainer.plan.seed).generator("order")
+    rng.integers(2**63)  # the turn's seed
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    for batch in torch.from_numpy(rng.permutation(trainer.task.client_indices("1"))).split(8):
+        optimizer.zero_grad()
+        loss_of(model, DATA[0][batch], DATA[1][batch]).backward()
+        optimizer.step()
+    ours = TORCH.model(trainer.plan, trained.tensors)
+    torch.testing.assert_close(ours.state_dict(), model.state_dict())
+
+
+def plain_loss(model: Any, x: Any, y: Any) -> Any:
+    return nn.functional.cross_entropy(model(x), y)
+
+
+class Shared(nn.Module):
+    """Its two layers share a buffer, which only the second layer changes."""
+
+    def __init__(self, persistent: bool) -> None:
+        super().__init__()
+        self.first = nn.Linear(36, 4)
+        self.second = nn.BatchNorm1d(4)
+        for layer in (self.first, self.second):
+            layer.register_buffer("seen", getattr(self.first, "seen", torch.ones(1)), persistent)
+
+    def forward(self, x: Any) -> Any:
+        self.second.seen += 1
+        return self.second(self.first(x.flatten(1))) / self.first.seen.clone()
+
+
+@pytest.mark.parametrize("persistent", [True, False])
+def test_layers_still_share_a_buffer(persistent: bool) -> None:
+    assert_equals_a_loop_on_the_cpu(trainer_for(partial(Shared, persistent)), plain_loss)
+
+
+def waits_of(trainer: Any, steps: int) -> int:
+    with standin.counted() as counts:
+        trainer.train(trainer.initial(), Job("1", 1, steps=steps))
+    return counts.waits
+
+
+def test_the_copies_of_a_turn_do_not_grow_with_the_layers() -> None:
+    def model(layers: int) -> nn.Module:
+        return nn.Sequential(linear(), *(nn.BatchNorm1d(4) for _ in range(layers)))
+
+    few, many = (trainer_for(partial(model, layers)) for layers in (1, 20))
+    assert waits_of(many, 2) == waits_of(few, 2)
+
+
+def test_weights_of_any_size_and_layout_return_from_the_card_unchanged() -> None:
+    model = cnn().to(memory_format=torch.channels_last)
+    model.register_buffer("large", torch.rand(5_000_000))
+    model.register_buffer("empty", torch.ones(0, 2))
+    model.register_buffer("coarse", torch.rand(3, 2).bfloat16().T)
+    weights = trainer_for(model).weights
+    whole = {name: (array + 1).astype(array.dtype) for name, array in weights.first.items()}
+    weights.load(whole)
+    assert [(name, one.shape, one.tobytes()) for name, one in weights.read().items()] == [
+        (name, one.shape, one.tobytes()) for name, one in whole.items()
+    ]
+
+
+def test_the_built_in_pictures_are_prepared_without_a_wait() -> None:
+    kind = TORCH_TASKS["cifar10-resnet18-bn"]
+    x = torch.ones(2, 32, 32, 3, dtype=torch.uint8, device=device())
+    kind.preprocess(kind, x)
+    with standin.counted() as counts:
+        kind.preprocess(kind, kind.augment(kind, x))
+    assert counts.waits == 0
+
+
+def with_numpy(x: Any) -> Any:
+    return torch.from_numpy(x.numpy())
+
+
+@pytest.mark.parametrize(
+    ("members", "remedy"),
+    [
+        ({"preprocess": lambda x: x - torch.ones(6)}, r"mean\.to\(x\.device\)"),
+        ({"augment": lambda x: x + torch.rand(x.shape)}, r"torch\.rand_like\(x\)"),
+        ({"augment": lambda x: x.normal_(generator=torch.Generator())}, "argument generator"),
+        ({"preprocess": with_numpy}, r"give them tensor\.cpu\(\)"),
+        pytest.param({"preprocess": lambda x: x.double().float()}, "use float32", marks=only_mps),
+    ],
+)
+def test_code_that_needs_the_cpu_gets_the_remedy(members: dict[str, Any], remedy: str) -> None:
+    with pytest.raises(fl.UserError, match=f"{remedy}.*CUDA_VISIBLE_DEVICES=-1"):
+        trainer_for(linear, **members)
+
+
+def test_another_mistake_is_not_blamed_on_the_card() -> None:
+    with pytest.raises(fl.UserError) as raised:
+        trainer_for(linear, preprocess=lambda x: x[..., 1:])
+    assert "CUDA_VISIBLE_DEVICES" not in str(raised.value)
+
+
+@only_mps
+def test_a_buffer_of_float64_outside_the_state_dict_is_named() -> None:
+    model = linear()
+    model[1].register_buffer("table", torch.ones(1, dtype=torch.float64), persistent=False)
+    with pytest.raises(fl.UserError, match=r"1\.table has the dtype float64.*Use float32"):
+        trainer_for(model)
+
+
+@only_mps
+def test_float16_names_the_release_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    trainer_for(linear, mixed_precision="float16")
+    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.7.1"))
+    with pytest.raises(fl.UserError, match=r"needs PyTorch 2\.8, but this is 2\.7\.1"):
+        trainer_for(linear, mixed_precision="float16")
+
+
+@only_mps
+def test_the_doctor_finds_the_gpu_of_a_mac(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "system", lambda: "Darwin")
+    monkeypatch.setenv("PATH", "")  # without nvidia-smi
+    assert find_gpu().found.startswith("Apple MPS; a TorchTask trains on it")
+
+
+@only_cuda
+def test_cudnn_may_still_choose_its_fastest_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    monkeypatch.setattr(torch.backends.cudnn, "deterministic", False)
+    device.cache_clear()
+    trainer_for(linear)
+    assert torch.backends.cudnn.benchmark
+    assert not torch.backends.cudnn.deterministic
+    for_other_processes = TorchSettings.here()
+    torch.backends.cudnn.benchmark = False
+    for_other_processes.apply()
+    assert torch.backends.cudnn.benchmark
