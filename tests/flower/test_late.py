@@ -42,6 +42,37 @@ def test_a_late_reply_can_be_pulled_and_has_its_virtual_time(folder: Path) -> No
     assert fl.load("run").verify()
 
 
+HELD_BACK = """
+from pathlib import Path
+
+@client.query()
+def query(message, context):
+    while not Path("go").exists():
+        time.sleep(0.01)
+    seen = context.state.config_records.setdefault("seen", ConfigRecord({"messages": 0}))
+    seen["messages"] += 1
+    return Message(RecordDict({"seen": seen}), reply_to=message)
+
+@server.main()
+def main(grid, context):
+    first, second, third = (Message(RecordDict(), grid.get_node_ids()[0], "query") for _ in "123")
+    assert grid.send_and_receive([first, second], timeout=0.05) == []
+    Path("go").touch()
+    replies = grid.send_and_receive([third])
+    replies += grid.pull_messages([first.metadata.message_id, second.metadata.message_id])
+    show([one.content["seen"]["messages"] for one in replies])
+"""
+
+
+def test_under_the_real_clock_a_late_node_answers_its_messages_in_order(folder: Path) -> None:
+    write_one_number(folder, HELD_BACK)
+    for _ in range(2):  # the second start gets the stored replies
+        found, summary = flower(folder, "--clock", "real", "--out", "run")
+        assert found == [3, 1, 2]
+        assert summary["dropouts"] == 2
+    assert fl.load("run").verify()
+
+
 def test_a_run_of_0_3_0_repeats_without_the_late_replies_that_it_has_dropped(folder: Path) -> None:
     flower(write_one_number(folder, STRAGGLER), *AN_HOUR, "--out", "run")
     journal = Journal(Path("run"))

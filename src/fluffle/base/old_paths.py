@@ -117,6 +117,7 @@ MOVED = {
     "worker.tasks.torch_settings": "worker.tasks.torch.settings",
     "worker.tasks.torch_task": "worker.tasks.torch.task",
     "worker.tasks.torch_watch": "worker.engines.arrays.torch_watch",
+    "worker.tasks.warn_once": "base.logs",
     "worker.tasks.weighting": "worker.tasks.keras.weighting",
     "worker.training.architecture": "worker.training.keras.architecture",
     "worker.training.building": "worker.training.keras.building",

@@ -55,8 +55,6 @@ class _Open:
     #: The message without its content.
     head: Any
     base_version: int
-    #: Whether the ServerApp has once stopped to wait for the reply.
-    is_late: bool = False
 
 
 class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
@@ -72,8 +70,8 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
         self._run = Run.create_empty(1)
         self._lock = threading.RLock()
         self._open: dict[str, _Open] = {}
-        #: The messages whose time-out has passed. None: the reply is dropped.
-        self._late: dict[str, _Open | None] = {}
+        #: The messages whose time-out has passed.
+        self._late: dict[str, _Open] = {}
         self._listed = [node_of(client) for client in self._clients]
         #: The time of the last pull, and all messages that were pulled at that time.
         self._pulled: tuple[float, set[str]] = -1.0, set()
@@ -137,7 +135,7 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
             self.post.catch_up()
             wanted = set(message_ids)
             for one in wanted & self._late.keys():
-                self._take_up(one)
+                self._open[one] = self._late.pop(one)
             ids = sorted(self._open.keys() & wanted, key=int)
             self._pass_time_if_asked_again(ids)
             now = self.post.now()
@@ -157,7 +155,7 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
         wait_with_others(wait)
         with self._lock, fatal():
-            self._set_aside([one for one in ids if self._open[one].turn.ends_at > self.post.now()])
+            self._set_late_ones_aside(ids)
             return self._close(ids)
 
     # ---- waiting
@@ -213,22 +211,12 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
     # ---- replies
 
-    def _set_aside(self, ids: list[str]) -> None:
+    def _set_late_ones_aside(self, ids: list[str]) -> None:
         for one in ids:
             message = self._open[one]
-            turn = self.post.set_aside(message.turn)
-            self._late[one] = replace(message, turn=turn, is_late=True) if turn else None
-
-    def _take_up(self, one: str) -> None:
-        if (message := self._late.pop(one)) is not None:
-            self.post.take_up(message.turn)
-            self._open[one] = message
-        elif not self.post.is_virtual:
-            _log.warning(
-                "The ServerApp pulls a reply after its time-out, but under the real clock such a "
-                "reply is dropped. Use push_messages and pull_messages, or --clock virtual.",
-                extra={"kind": "late"},
-            )
+            is_late = message.turn.ends_at > self.post.now() or message.turn.missed == "late"
+            if is_late and (turn := self.post.set_aside(message.turn)):
+                self._late[one] = replace(message, turn=turn)
 
     def _close(self, ids: list[str]) -> list[Any]:
         replies = []
@@ -236,8 +224,10 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
             message = self._open.pop(one)
             turn = message.turn
             self.post.close(turn)
+            if turn.is_late:
+                self.post.take_up(turn)
             reply = _reply_to(message)
-            if message.is_late:
+            if turn.is_late:
                 self._rounds.closed_late(turn, reply, message.base_version)
             else:
                 self._rounds.closed(turn, reply)

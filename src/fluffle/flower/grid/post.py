@@ -7,7 +7,7 @@ As in every simulation, evaluations take no simulated time.
     sent ─> waits for the node ─┬─> the journal or the courier has its answer ─> the reply arrives
                                 ├─> the device drops out: "lost"
                                 └─> the message's time to live is over: "expired"
-    the ServerApp stops to wait for it: "late". Under the virtual clock, it can still pull the reply
+    the ServerApp stops to wait for it: "late". The node goes on, and the reply can be pulled
 """
 
 from __future__ import annotations
@@ -65,6 +65,8 @@ class Turn:
     is_repeated: bool = False
     #: As ``Entry.may_be_late``.
     may_be_late: bool = True
+    #: Whether the ServerApp has once stopped to wait for the reply.
+    is_late: bool = False
 
     @property
     def bytes_up(self) -> int:
@@ -166,27 +168,37 @@ class Post:
         with self._lock:
             if turn.ends_at > self.now():
                 turn.missed = "late"
-            if turn.missed and not (self.is_virtual or turn.is_repeated):
+            if turn.missed and not (self.is_virtual or turn.is_repeated or turn.is_late):
                 self._folder.journal.add(turn.number, Entry(turn.digest, turn.answer, turn.missed))
-            if self._with_courier.pop(turn.number, None):
+            if self._with_courier.get(turn.number) is turn:
+                del self._with_courier[turn.number]
                 self._courier.abandon(turn.number)
             if turn in self._waiting[turn.client]:
                 self._waiting[turn.client].remove(turn)
                 self._go_on(turn.client)
 
     def set_aside(self, turn: Turn) -> Turn | None:
-        """Returns a small copy of a turn that is about to be late, for ``take_up``. None if its
+        """Returns a copy that goes on in the place of a turn that is about to be late. None if its
         reply cannot come later. Few apps ask for such a reply, so it waits only in the journal.
         """
-        return replace(turn, answer=None) if self.is_virtual and turn.may_be_late else None
+        if not turn.may_be_late:
+            return None
+        with self._lock:
+            missed = "" if turn.missed == "late" else turn.missed
+            late = replace(turn, answer=None, missed=missed, is_late=True)
+            waiting = self._waiting[turn.client]
+            if turn in waiting:
+                waiting[waiting.index(turn)] = late
+            if turn.number in self._with_courier:
+                self._with_courier[turn.number] = late
+        return late
 
     def take_up(self, turn: Turn) -> None:
         """Give a turn from ``set_aside`` its answer back."""
         with self._lock:
             entry = self._folder.journal.find(turn.number)
-        if entry is not None:
-            turn.answer = entry.answer
-        elif not turn.missed:  # the journal was deleted
+        turn.answer = entry.answer if entry else None
+        if turn.answer is None and not turn.missed:  # the run was stopped, or the journal deleted
             turn.missed = "expired"
 
     @cached_property
@@ -198,10 +210,13 @@ class Post:
         if answer is None:
             return False
         turn = self._with_courier.pop(answer.turn)
-        self._folder.journal.add(turn.number, Entry(turn.digest, answer))
+        missed = "late" if turn.is_late else ""
+        self._folder.journal.add(turn.number, Entry(turn.digest, answer, missed))
         self.busy_s += answer.seconds
         self._keep(turn, answer)
         self._schedule(turn)
+        if turn.is_late:
+            turn.answer = None
         self._waiting[turn.client].popleft()
         self._go_on(turn.client)
         return True
@@ -225,7 +240,8 @@ class Post:
         if turn.outcome is not None:
             free_at = max(turn.sent_at, self._free_at.get(turn.client, 0.0))
             turn.starts_at = self._devices.next_start(turn.client, free_at)
-        if (entry := self._folder.journal.find(turn.number)) is not None:
+        # The entry of a late turn is from this start.
+        if not turn.is_late and (entry := self._folder.journal.find(turn.number)) is not None:
             self._repeat(turn, entry)
         elif turn.starts_at >= turn.ends_at:
             pass
