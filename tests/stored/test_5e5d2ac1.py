@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.simulation.checkpoints import Checkpoint, Unusable
+from fluffle.sites.proposals import study_of
 from tests.stored.commands import HERE, asked, fluffle, unpack, versions
 
 EXPECTED: dict[str, Any] = json.loads((HERE / "5e5d2ac1" / "expected.json").read_text())
@@ -68,6 +71,48 @@ def test_a_run_continues_without_training_again(name: str, runs: Path, tmp_path:
     if clock == "virtual":  # the last digits may depend on the processor
         whole = asked("show", runs / f"{experiment}-virtual")["summary"]
         assert summary["metrics"] == pytest.approx(whole["metrics"], rel=1e-5)
+
+
+def test_a_finished_run_goes_on_to_a_higher_limit(runs: Path, tmp_path: Path) -> None:
+    run = shutil.copytree(runs / "state-virtual", tmp_path / "run")
+    before = versions(run)
+    higher = ("--set", "experiment.versions=14", "--slots", 1)
+    summary = asked("run", "state.toml", "--clock", "virtual", *higher, "--out", run)
+    assert (summary["versions"], versions(run)[: len(before)]) == (14, before)
+    assert 0 < (tmp_path / "trainings").stat().st_size < summary["updates_counted"]
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new"),
+    [("linear.py", "rate / len(y)", "rate / len(x) / 2"), ("points.csv", "cedar", "elm")],
+)
+def test_other_code_or_data_are_refused(
+    file: str, old: str, new: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unpack("5e5d2ac1/stored.tar.gz", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    Path(file).write_text(Path(file).read_text().replace(old, new))
+    words = ["run", "table.toml", "--out", "runs/table-real-stopped"]
+    done = subprocess.run([sys.executable, "-m", "fluffle", *words], capture_output=True, text=True)
+    assert (done.returncode, file in done.stderr) == (2, True), done.stderr
+
+
+@pytest.mark.tensorflow
+def test_a_client_of_a_keras_run_has_its_own_model(runs: Path, tmp_path: Path) -> None:
+    import keras
+
+    own = tmp_path / "own.keras"
+    code, _, err = fluffle("export", runs / "keras-virtual", "--client", 1, "--out", own)
+    assert code == 0, err
+    content = b"".join(one.tobytes() for one in keras.models.load_model(own).get_weights())
+    assert hashlib.sha256(content).hexdigest()[:16] == EXPECTED["models of keras-virtual"]["1"]
+
+
+@pytest.mark.usefixtures("runs")
+def test_a_study_has_the_hash_that_sites_have_approved() -> None:
+    purpose = "Tell three kinds of trees apart (points)."
+    study = study_of(fl.load("runs/study").experiment, Path.cwd(), purpose)
+    assert study.sha256 == EXPECTED["hash of the study"]
 
 
 def test_a_flipped_bit_that_hides_states_is_noticed(runs: Path, tmp_path: Path) -> None:
