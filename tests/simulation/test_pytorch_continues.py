@@ -61,3 +61,20 @@ def test_a_changed_closure_is_noticed_but_other_first_weights_are_not(tmp_path: 
     script(1.0, versions=3)
     with pytest.raises(fl.UserError, match="its loss on a trial batch is"):
         script(2.0, versions=3)
+
+
+def test_the_trial_leaves_a_shared_part_of_the_model_as_it_is(tmp_path: Path) -> None:
+    import torch
+
+    x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+    data = x, (x[:, 0] > 0).long()
+    pretrained = torch.eye(4)
+
+    def model() -> torch.nn.Module:
+        base = torch.nn.Linear(4, 4)
+        base.weight = torch.nn.Parameter(pretrained, requires_grad=False)  # as from_pretrained does
+        return torch.nn.Sequential(base, torch.nn.Linear(4, 2))
+
+    task = fl.torch_task(model, data, data)
+    run = fl.run(task=task, clients=4, versions=1, clock="virtual", slots=1, out=tmp_path)
+    assert torch.equal(run.model[0].weight, torch.eye(4))

@@ -60,6 +60,8 @@ class Engine(ABC):
     #: Whether a process can train only one client at a time. Several slots then train in
     #: processes instead of threads.
     needs_own_process: ClassVar[bool] = False
+    #: Whether an evaluation of the global model may read the clients' states.
+    evaluates_with_states: ClassVar[bool] = False
 
     @property
     def trains_together(self) -> bool:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.plugins.user_code import HERE
 from fluffle.schemas import Plan, Tensors
+from fluffle.schemas.provenance import Trial
 from fluffle.worker.engines.interface import Engine, of_other_framework
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.training.interface import InitialWeights
@@ -22,6 +24,16 @@ class KerasEngine(Engine):
 
     suffix = ".keras"
     uses_keras = True
+
+    def trial(self, plan: Plan) -> Trial | None:
+        if not plan.task.name.startswith(f"{HERE}:"):  # the text of a file has its constants
+            return None
+        from fluffle.worker.engines.keras_trial import trial_of
+
+        try:
+            return trial_of(load_task(plan), self.gpu_name() or "cpu")
+        except Exception:  # code that works only in the compiled training must not be refused
+            return None
 
     def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> keras.Model:
         from fluffle.worker.training.keras.saving import keras_model

@@ -30,10 +30,9 @@ from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.interface import Engine
-from fluffle.worker.engines.registry import DEFAULT, ENGINES, TORCH, engine_of
+from fluffle.worker.engines.registry import DEFAULT, ENGINES, TORCH, engine_of, engine_of_class
 from fluffle.worker.engines.runtime import engine_in_use
 from fluffle.worker.tasks.registry import TASKS, task_class
-from fluffle.worker.tasks.torch.task import TorchTask
 
 _log = logging.getLogger(__name__)
 _FOR_TORCH = "the task is a TorchTask"
@@ -65,7 +64,7 @@ def log_choice(experiment: Experiment, why: str, code: Path) -> None:
     ``TorchTask``, so call this when the file may be loaded. Raises: UserError.
     """
     engine = engine_of(experiment.training)
-    if engine is DEFAULT and issubclass(task_class(experiment.task.name, code), TorchTask):
+    if engine is DEFAULT and engine_of_class(task_class(experiment.task.name, code)) is TORCH:
         engine = TORCH
         why = _FOR_TORCH
     _log.info("training.engine = 'auto': %s (%s)", engine.name, why)
@@ -103,7 +102,7 @@ def _is_known_as_torch(task: str) -> bool:
     If it has a TorchTask, all other engines refuse it.
     """
     kind = user_code.registered(task, "task") or TASKS.get(task)
-    return isinstance(kind, type) and issubclass(kind, TorchTask)
+    return isinstance(kind, type) and engine_of_class(kind) is TORCH
 
 
 def _training_of(folder: Path) -> dict[str, Any] | None:

@@ -7,7 +7,8 @@ trains.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -42,17 +43,36 @@ def launch(
     initial: the weights of version 0, or the file with them. trackers: the tools that receive the
     run's metrics. shared: see ``run_here``.
     """
-    from fluffle.results.model import last_stage
     from fluffle.runner.services import run_here
+
+    with _as_before(run) as run:
+        run, placement = checked(run, placement, display.fetching, initial, shared is not None)
+        return run_here(run, display, placement, trackers, shared)
+
+
+def check_same_task(run: RunContext, placement: Placement) -> None:
+    """Check that the task still does what it did in a run that is not launched again. Raises:
+    UserError.
+    """
+    from fluffle.aggregator.ledger.provenance import check_unchanged
+    from fluffle.aggregator.ledger.view import recorded
+
+    with _as_before(run) as run:
+        run, _ = checked(run, placement, lambda *_: None, None, in_sweep=True)
+        check_unchanged(run, recorded(run.folder), version=1)
+
+
+@contextmanager
+def _as_before(run: RunContext) -> Iterator[RunContext]:
+    """Inside this context, readers read the files as they did for the run in the folder."""
+    from fluffle.results.model import last_stage
     from fluffle.worker.data.readings import reading_as
     from fluffle.worker.tasks.registry import given_data, use
 
     use()
     earlier = last_stage(run.folder).data
     with reading_as(earlier, run.experiment.task.name, given_data() or run.code):
-        run = replace(run, description=earlier)
-        run, placement = checked(run, placement, display.fetching, initial, shared is not None)
-        return run_here(run, display, placement, trackers, shared)
+        yield replace(run, description=earlier)
 
 
 def checked(

@@ -12,10 +12,9 @@ from fluffle.simulation.events import EventLog, Events
 from fluffle.simulation.jobs import WORKER, EvaluationJob
 from fluffle.simulation.pool import PoolJob
 from fluffle.simulation.trainings import Trainings
+from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.services.evaluations import evaluation_of
 from fluffle.worker.services.evaluator import Cadence
-from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.registry import load_task
 
 
 @dataclass(slots=True)
@@ -72,7 +71,7 @@ class Evaluations:
 
     def _measure(self, due: DueEvaluation) -> None:
         plan = due.model.plan
-        reads = plan.keeps_state and isinstance(load_task(plan), ArrayTask)
+        reads = plan.keeps_state and engine_for(plan).evaluates_with_states
         measuring = EvaluationJob(due.model, self._trainings.states if reads else None)
         due.job = self._trainings.pool.submit(self._events.now, lambda: measuring, stays=reads)
         # If the task may read the clients' states, wait now, because the next event may change

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 
@@ -56,6 +56,19 @@ class Runs:
         except UserError as error:
             return Ending("failed", str(error))
         return Ending(summary["status"], summary["detail"])
+
+
+def check_ended(runs: Iterable[RunContext], slots: int) -> None:
+    """Check that the task still does what it did in the first of these runs that has a trial.
+    Raises: UserError.
+    """
+    from fluffle.results.model import last_stage
+    from fluffle.runner.launch import check_same_task
+    from fluffle.runner.placement import Placement
+
+    if run := next((one for one in runs if last_stage(one.folder).trial), None):
+        with only_warnings():
+            check_same_task(run, Placement(slots=slots))
 
 
 @contextmanager

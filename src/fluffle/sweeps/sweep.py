@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.base.durations import seconds_of
 from fluffle.base.errors import OneLine
@@ -27,6 +28,7 @@ from fluffle.sweeps.halving import Halving
 from fluffle.sweeps.jobs import try_again, work
 from fluffle.sweeps.plan import Grid, SweepPlan, load_plan, make_plan, save_plan
 from fluffle.sweeps.random_search import Range, draws
+from fluffle.sweeps.runs import check_ended
 from fluffle.sweeps.standings import DONE, has_ended, reason_of, status_of
 from fluffle.sweeps.venues import Away, Here
 from fluffle.worker.tasks.registry import data_at
@@ -288,6 +290,8 @@ def sweep(
         logs.shown() if progress else nullcontext(),
         SweepDisplay(folder, this_sweep.plan, shown=progress) as display,
     ):
+        if plan.is_here and not accept_changes:  # the text of a class lacks the script's constants
+            check_ended(_finished(folder, plan), slots)
         try:
             venue = Away(folder, this_sweep.plan, jobs, cluster) if is_away else Here(slots)
             stopped = work(folder, this_sweep.plan, venue, display, until, accept_changes)
@@ -297,6 +301,15 @@ def sweep(
     if stopped:
         raise SweepStopped(this_sweep)
     return this_sweep
+
+
+def _finished(folder: Path, plan: SweepPlan) -> Iterator[RunContext]:
+    for cell in plan.cells:
+        if status_of(folder / cell.folder) in DONE:
+            given = cell.resolved
+            yield RunContext(
+                given.experiment, folder / cell.folder, code=given.code, clock=plan.clock
+            )
 
 
 def _drawn(

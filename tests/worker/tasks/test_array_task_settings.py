@@ -159,10 +159,11 @@ def test_the_dropout_of_a_kept_keras_model_depends_only_on_the_turn(tmp_path: Pa
 
     class Drops(Adds):
         def __init__(self):
-            self.network = keras.Sequential([keras.Input((64,)), keras.layers.Dropout(0.5)])
+            network = keras.Sequential([keras.Input((64,)), keras.layers.Dropout(0.5)])
+            self.kept = {"nets": [network]}
 
         def amount(self, client, version):
-            return float(np.sum(self.network(np.arange(64.0)[None], training=True)))
+            return float(np.sum(self.kept["nets"][0](np.arange(64.0)[None], training=True)))
 
     trainer = ArrayTrainer(Plan.of(run(tmp_path, Drops, versions=1).experiment, "delta"))
     results = [trainer.train(trainer.initial(), Job("0", turn)) for turn in (1, 2, 1)]

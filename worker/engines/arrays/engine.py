@@ -24,6 +24,7 @@ class ArrayEngine(Engine):
     suffix = ".npz"
     idle_trainers = 0  # nothing is compiled
     chooses_device = False
+    evaluates_with_states = True
 
     def gpu_name(self) -> None:
         return None

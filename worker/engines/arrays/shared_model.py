@@ -8,9 +8,9 @@ anywhere, for example in a dict or a closure, so a library that has models is re
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
+from inspect import isfunction
 from typing import Any
 
 from fluffle.base.generators import ONE_AT_A_TIME
@@ -19,6 +19,10 @@ from fluffle.worker.tasks.arrays import ArrayTask
 #: Models of PyTorch, Keras and scikit-learn have one of these methods.
 _METHODS_OF_MODELS = ("load_state_dict", "set_weights", "set_params")
 _LIBRARIES = ("torch", "sklearn")
+_CONTAINERS = (dict, list, tuple)
+#: Larger or deeper containers hold data, and a search in them would slow down each training.
+_SMALL = 16
+_DEPTH = 2
 
 
 def using_model_of(task: ArrayTask) -> AbstractContextManager[Any]:
@@ -36,24 +40,26 @@ def uses_keras(task: ArrayTask) -> bool:
     """
     if "tensorflow" not in sys.modules or "keras" not in sys.modules:
         return False
-    module = sys.modules.get(type(task).__module__)
-    values = [*kept_by(task), *(vars(module).values() if module else ())]
+    values = kept_by(task)
     names = (v.__name__ if isinstance(v, type(sys)) else type(v).__module__ for v in values)
     return any(str(name).partition(".")[0] in ("keras", "tensorflow") for name in names)
 
 
-def kept_by(task: ArrayTask) -> Iterator[object]:
-    """Yields the attributes of the task and its classes, and the global variables that the task's
-    methods use.
+def kept_by(task: ArrayTask) -> list[object]:
+    """Returns the attributes of the task and its classes, the global variables of their files, and
+    what small dicts, lists and tuples among these contain.
     """
-    yield from list(vars(task).values())
-    for kind in type(task).__mro__:
-        if kind is ArrayTask:
-            return
-        for member in list(vars(kind).values()):
-            yield member
-            if hasattr(type(member), "__globals__"):
-                yield from (member.__globals__.get(name) for name in member.__code__.co_names)
+    kinds = type(task).__mro__
+    own = kinds[: kinds.index(ArrayTask)]
+    members = [member for kind in own for member in list(vars(kind).values())]
+    files = {id(one.__globals__): one.__globals__ for one in members if isfunction(one)}
+    variables = [v for file in files.values() for k, v in list(file.items()) if k[:2] != "__"]
+    found = newest = [*vars(task).values(), *members, *variables]
+    for _ in range(_DEPTH):
+        small = [one for one in newest if type(one) in _CONTAINERS and len(one) <= _SMALL]
+        newest = [v for one in small for v in list(one.values() if type(one) is dict else one)]
+        found = found + newest
+    return found
 
 
 @lru_cache(maxsize=256)
