@@ -18,7 +18,7 @@ _TOLERANCE = 1e-4
 _COARSE_TOLERANCE = 5e-2
 
 
-def trial_values(shape: tuple[int, ...]) -> NDArray[np.float32]:
+def trial_values(shape: tuple[int, ...]) -> NDArray[np.floating]:
     """A script may give its model other random weights at each start, so the trial has its own."""
     drawn = np.resize(np.random.default_rng(0).uniform(-1, 1, 1009).astype(np.float32), shape)
     # A vector may be a variance, which must be positive.
