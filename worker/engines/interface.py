@@ -98,6 +98,12 @@ class Engine(ABC):
     def why_no_gpu(self) -> str:
         """Returns why the engine does not use a card that the driver offers, and what to do."""
 
+    def trainings_on_a_card(self) -> int | None:
+        """Returns how many processes can train the newest tried task in the memory of one card.
+        None: unknown.
+        """
+        return None
+
     @abstractmethod
     def check(self, task: Task, experiment: Experiment) -> None:
         """Check before a run that the engine can train this task. Raises: UserError."""

@@ -12,17 +12,26 @@ from fluffle.worker.engines.interface import Engine
 _ON_A_CARD = 2
 
 
-def room_for_processes(engine: Engine) -> int:
+def room_for_processes(engine: Engine, evaluates_here: bool = False) -> int:
     """Returns for how many more processes like this one the machine has room. Call this function
-    when this process has the task's model and data.
+    when this process has tried the task.
+
+    evaluates_here: whether this process may need a model of its own on a card.
     """
     _, free = memory()
     room = free // int(psutil.Process().memory_info().rss)
     if engine.gpu_name() is None:
         return room
-    return min(room, room_on_cards())
+    return min(room, room_on_cards(engine.trainings_on_a_card(), evaluates_here))
 
 
-def room_on_cards() -> int:
-    """Returns how many processes may use the cards that this process can use."""
-    return _ON_A_CARD * max(1, len(cards().visible))
+def room_on_cards(trainings: int | None = None, evaluates_here: bool = False) -> int:
+    """Returns how many processes may use the cards that this process can use.
+
+    trainings: how many fit into the memory of one card. None: unknown.
+    """
+    count = max(1, len(cards().visible))
+    if trainings is None:
+        return _ON_A_CARD * count
+    # The processes spread evenly, so the card that has this process's model limits all.
+    return count * max(0, min(_ON_A_CARD, trainings - evaluates_here))

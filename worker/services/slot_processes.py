@@ -12,10 +12,11 @@ import secrets
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 
 from fluffle.base.logs import silenced
@@ -24,6 +25,7 @@ from fluffle.executors.interface import Elsewhere
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.schemas.tensors import Spec, misfit, spec
+from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import engine_for, make_slot_trainer
 from fluffle.worker.engines.room import room_for_processes
 from fluffle.worker.services.job_slot import (
@@ -62,6 +64,8 @@ class SlotProcesses:
         """count: the most processes. With 1, the slots train in this process."""
         self._count = count
         self._reports = Reports()
+        self._here = PerPlan(make_slot_trainer)
+        self._turn_here = threading.Lock()
         #: Guards all that follows.
         self._lock = threading.Lock()
         #: The base of the newest training; None before a plan's first training.
@@ -102,12 +106,20 @@ class SlotProcesses:
             stop_file.unlink(missing_ok=True)
         return self._result_of(done, time.perf_counter() - started)
 
+    @contextmanager
+    def here(self, plan: Plan) -> Iterator[LocalTrainer]:
+        """Lends the one trainer of this process. Slots that take turns need only one model."""
+        with self._turn_here:
+            yield self._here.of(plan)
+
     def close(self) -> None:
         """Wait for the trainings in progress, and end the processes. A later training starts new
         ones.
         """
         with self._lock:
             self._end()
+        with self._turn_here:
+            self._here.clear()
 
     def _submit(
         self, plan: Plan, tensors: Tensors, job: Job, stop_file: Path
@@ -137,7 +149,7 @@ class SlotProcesses:
     def _start(self, plan: Plan) -> None:
         """Start the processes, and wait for the first. Raises: UserError for a faulty task."""
         weights = spec(make_slot_trainer(plan).initial())  # this process reports a task's mistakes
-        count = min(self._count, room_for_processes(engine_for(plan)))
+        count = min(self._count, room_for_processes(engine_for(plan), evaluates_here=True))
         if not count:
             warn_of_turns("the memory has no room for another process")
             return
@@ -184,20 +196,23 @@ class ProcessTrainer:
 
     def initial(self) -> Tensors:
         """As ``LocalTrainer.initial``."""
-        return self._here.initial()
+        return make_slot_trainer(self._plan).initial()  # this process need not keep a model
 
     def train(self, base: Tensors, job: Job, stop: Stop | None = None) -> TrainingResult:
         """As ``LocalTrainer.train``."""
         trained = self._processes.train(self._plan, base, job, stop or (lambda: False))
-        return trained or self._here.train(base, job, stop)
+        if trained is not None:
+            return trained
+        started = time.perf_counter()
+        with self._processes.here(self._plan) as trainer:
+            trained = trainer.train(base, job, stop)
+        trained.seconds = time.perf_counter() - started  # as in a process, the wait counts
+        return trained
 
     def evaluate(self, weights: Tensors, scope: Scope = ALL) -> tuple[dict[str, float], int]:
         """As ``LocalTrainer.evaluate``."""
-        return self._here.evaluate(weights, scope)
-
-    @cached_property
-    def _here(self) -> LocalTrainer:
-        return make_slot_trainer(self._plan)
+        with self._processes.here(self._plan) as trainer:
+            return trainer.evaluate(weights, scope)
 
 
 def _trainers_classes(plan: Plan) -> list[str]:

@@ -22,7 +22,7 @@ def affordable(placement: Placement, experiment: Experiment, code: Path, clock: 
     if clock == "real" and not placement.workers:
         # The slots stay, because simulated devices wait in them. Their worker looks for room.
         return replace(placement, processes=min(placement.slots, experiment.concurrency))
-    room = room_for_processes(engine)
+    room = room_for_processes(engine, evaluates_here=clock == "real")
     if placement.workers:
         room = room // placement.workers - 1  # each worker is a process, too
     return replace(placement, slots=max(1, min(placement.slots, room)))

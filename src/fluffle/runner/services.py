@@ -91,6 +91,7 @@ def run_here(
             settle(folder)
         if shared is None and _saves_models(run, placement):
             save_models(folder, run.code)
+            summary["peak_rss_mb"] = memory.peak_mb
         shutil.rmtree(folder / NODE, ignore_errors=True)  # only needed to resume
     if virtual is None:
         return summary

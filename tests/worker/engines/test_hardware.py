@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from fluffle.worker.engines import start_messages
+from fluffle.worker.engines.room import room_on_cards
 
 DRIVER = r"""
 #include <stdio.h>
@@ -182,3 +183,9 @@ W0000 00:00:17.6 14 gpu_device.cc:2453] {too_new}
         start_messages._pass_on(heard)
     assert caplog.messages == [too_new]
     assert "libtoy.so.12" in start_messages.missing_libraries
+
+
+def test_the_processes_on_a_card_follow_its_memory() -> None:
+    on_one = [room_on_cards(fitting) / room_on_cards(1) for fitting in (0, 1, 2, 9, None)]
+    assert on_one == [0, 1, 2, 2, 2]
+    assert room_on_cards(2, evaluates_here=True) == room_on_cards(1)

@@ -58,11 +58,17 @@ class TorchEngine(Engine):
             return "this build of PyTorch has no CUDA. Install a build with CUDA from pytorch.org."
         return f"PyTorch cannot use CUDA {torch.version.cuda}. Check NVIDIA's driver."
 
+    def trainings_on_a_card(self) -> int | None:
+        from fluffle.worker.engines.torch.memory import trainings_on_a_card
+
+        return trainings_on_a_card()
+
     def check(self, task: Task, experiment: Experiment) -> None:
-        from fluffle.worker.engines.torch import dry_run
+        from fluffle.worker.engines.torch import dry_run, memory
 
         plan = Plan.of(experiment, "delta", code=task.code_dir)
         _trying(task, lambda: dry_run.check(plan, experiment))
+        memory.free_unused()
         check_clients(task, experiment)
 
     def make_trainer(self, plan: Plan) -> TorchTrainer:
@@ -71,12 +77,15 @@ class TorchEngine(Engine):
         return _trying(load_task(plan), lambda: TorchTrainer(plan))
 
     def trial(self, plan: Plan) -> Trial | None:
+        from fluffle.worker.engines.torch.memory import free_unused
         from fluffle.worker.engines.torch.trial import trial_of
 
+        trial = None
         # The task has passed its checks, and may fail only because of the trial's weights.
         with suppress(Exception):
-            return trial_of(plan)
-        return None
+            trial = trial_of(plan)
+        free_unused()  # other processes may train
+        return trial
 
     def make_tried_trainer(self, plan: Plan) -> TorchTrainer:
         trainer = self.make_trainer(plan)

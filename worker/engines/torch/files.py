@@ -40,12 +40,26 @@ def save(model: nn.Module, path: Path) -> None:
     """As ``TorchEngine.save``. A tied weight is written under each of its keys, because
     ``load_state_dict`` asks for all of them.
     """
-    tensors = {
-        key: tensor.clone(memory_format=torch.contiguous_format)
-        for key, tensor in model.state_dict().items()
-    }
+    tensors = {}
+    storages = set()
+    for key, tensor in model.state_dict().items():
+        storage = tensor.untyped_storage().data_ptr()
+        # The library refuses shared memory. A copy of the others would be a second model.
+        own = tensor.clone() if storage in storages else tensor
+        tensors[key] = own.contiguous()
+        storages.add(storage)
     temporary = path.with_name(f".{path.name}.partial")
-    temporary.write_bytes(_safetensors().save(tensors, {"format": "pt"}))
+    temporary.touch()
+    usual_mode = temporary.stat().st_mode  # the library lets only the owner read its files
+    save_file = _safetensors().save_file
+    from safetensors import SafetensorError
+
+    try:
+        save_file(tensors, temporary, {"format": "pt"})
+    except SafetensorError as error:
+        temporary.unlink(missing_ok=True)
+        raise OSError(str(error)) from error
+    temporary.chmod(usual_mode)
     temporary.replace(path)
 
 

@@ -25,6 +25,7 @@ from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import DTYPES, is_bounded, spec
 from fluffle.worker.engines.torch.batches import Batches
 from fluffle.worker.engines.torch.copies import arrays_of, assign
+from fluffle.worker.engines.torch.memory import free_unused, note_model
 from fluffle.worker.engines.torch.objective import Objective
 from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.tensors import view_of
@@ -38,6 +39,7 @@ _CPU = torch.device("cpu")
 
 def new_model(task: TorchTask, seed: int) -> nn.Module:
     """Returns a new model on the CPU, with the initial weights of this seed. Raises: UserError."""
+    free_unused()
     with on_one_core(), seeded(seed):
         model = task.model()
         if not isinstance(model, nn.Module):
@@ -47,6 +49,7 @@ def new_model(task: TorchTask, seed: int) -> nn.Module:
         is_lazy = any(map(nn.parameter.is_lazy, chain(model.parameters(), model.buffers())))
     if is_lazy:
         _call_once(task, model, seed)
+    note_model(model)
     return model
 
 

@@ -1,0 +1,71 @@
+"""Frees the memory of large models, and says how many processes a card's memory can hold."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import chain
+
+import torch
+from torch import nn
+
+from fluffle.base.sizes import MIB
+from fluffle.worker.engines.cards import free_bytes
+from fluffle.worker.engines.runtime import release_memory
+from fluffle.worker.engines.torch.process import device
+
+#: To look for garbage takes a tenth of a second, which a smaller model is not worth.
+_LARGE_BYTES = 32 * MIB
+#: A guess at what CUDA itself takes on the card for each process.
+_OF_CUDA_BYTES = 512 * MIB
+#: The copies of the trainable weights that a training may add: gradients, two moments of Adam, and
+#: the base weights of an algorithm.
+_COPIES = 4
+
+
+@dataclass
+class _Newest:
+    """The bytes of this process's newest model, and those that its training needs on the card."""
+
+    model: int = 0
+    training: int = 0
+
+
+_newest = _Newest()
+
+
+def note_model(model: nn.Module) -> None:
+    """Call this for each new model."""
+    _newest.model = _bytes_of(chain(model.parameters(), model.buffers()))
+
+
+def note_training(trainable: Iterable[torch.Tensor]) -> None:
+    """Call this between the forward and the backward pass of a full batch."""
+    if device().type == "cuda":
+        _newest.training = torch.cuda.memory_allocated() + _COPIES * _bytes_of(trainable)
+
+
+def free_unused() -> None:
+    """If the newest model was large, give back the memory of all models that nobody uses. Circles
+    of references, the C library and PyTorch's cache for the card would keep it.
+    """
+    if max(_newest.model, _newest.training) < _LARGE_BYTES:
+        return
+    release_memory()
+    if torch.backends.cuda.is_built():
+        torch.cuda.empty_cache()
+
+
+def trainings_on_a_card() -> int | None:
+    """Returns how many processes can train the newest tried task on one card. None: unknown."""
+    if not _newest.training:
+        return None
+    free_unused()
+    free = free_bytes()
+    if free is None:
+        free = torch.cuda.get_device_properties(device()).total_memory
+    return int(free // (_newest.training + _OF_CUDA_BYTES))
+
+
+def _bytes_of(tensors: Iterable[torch.Tensor]) -> int:
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
