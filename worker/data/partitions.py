@@ -36,7 +36,7 @@ _HELD_OUT = 0x7661
 _NOISE = 0x6E6F
 
 _BY_CLASS = ("dirichlet", "dirichlet-by-class", "labels")
-_BY_LABEL = ("shards", "similarity", *_BY_CLASS)
+BY_LABEL = ("shards", "similarity", *_BY_CLASS)
 #: If a client has too few examples, the kinds ``dirichlet-by-class`` and ``quantity`` draw again.
 #: This is the largest number of draws.
 _DRAWS = 1000
@@ -161,7 +161,7 @@ def _check(
             f"{clients} clients{shards} need at least {wanted} examples, but there are "
             f"{examples}. Lower task.clients."
         )
-    if table.kind in _BY_LABEL and targets is None:
+    if table.kind in BY_LABEL and targets is None:
         raise UserError(
             f"partition.kind = '{table.kind}' sorts examples by label, but each of these examples "
             "has several labels. Use 'natural', 'contiguous', 'iid' or 'power-law'."

@@ -9,7 +9,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.engines.registry import engine_for
+from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.engines.registry import TORCH, engine_for
 from fluffle.worker.tasks.registry import load_task
 
 
@@ -20,4 +21,7 @@ def check(experiment: Experiment, code: Path | None = None) -> None:
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
     plan = Plan.of(experiment, "delta", code=code)
-    engine_for(plan).check(load_task(plan), experiment)
+    engine = engine_for(plan)
+    if experiment.evaluation.examples_at_once and engine is not TORCH:
+        log.warning("evaluation.examples_at_once has no effect, because the task is no TorchTask")
+    engine.check(load_task(plan), experiment)

@@ -86,7 +86,7 @@ def test_a_list_of_labels_saves_reading_every_item() -> None:
     items = Items(targets=Y.tolist())
     task = trainer_of(fl.torch_task(cnn, items, TEST)).task
     assert examples_of(task, "dataset").y.tolist() == Y.tolist()
-    assert items.reads < len(X) / 2
+    assert items.reads < len(X)
 
 
 def test_a_random_split_is_the_same_in_every_process() -> None:
@@ -222,7 +222,7 @@ MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "have no target": ({"train": Items(lambda x, y: x)}, {}),
     "label 3, but the model has 3 outputs": ({"model": flat(3)}, {}),
     "has one output": ({"model": flat(1)}, {}),
-    r"does not accept a batch of x float32\[3, 1, 6, 6\]": ({"model": nn.Linear(5, 4)}, {}),
+    r"does not accept a batch of x float32\[32, 1, 6, 6\]": ({"model": nn.Linear(5, 4)}, {}),
     "returns the same weight 0.weight": ({"model": lambda: SHARED}, {}),
     "changes its frozen parameter bias": ({"model": teacher}, {}),
     "sets bias and the attribute ready": ({"model": Centred}, {}),

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from collections import UserDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.data import TensorDataset
 
 from fluffle.base.sizes import MIB
 from fluffle.schemas import UserError
@@ -20,62 +20,97 @@ from fluffle.worker.data.structure import count_of, leaves, mapped
 from fluffle.worker.engines.torch.tensors import tensor_of
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.task import examples_of
-from fluffle.worker.tasks.torch.data import target_key
-from fluffle.worker.tasks.torch.task import TorchTask, has_step, part_read
+from fluffle.worker.tasks.torch.data import with_tensors
+from fluffle.worker.tasks.torch.labels import Place, label_place, part_at
+from fluffle.worker.tasks.torch.task import TorchTask, has_collate, has_step, loading_of, part_read
 
 #: Arrays are converted and copied to the device for several batches at once, up to this size.
 _AT_ONCE_BYTES = 4 * MIB
 
 
-class Form(NamedTuple):
-    """How inputs and targets lie in a batch as the task has made it."""
+class Way(NamedTuple):
+    """How batches differ from those of a ``DataLoader``. By default, they do not."""
 
-    #: Whether the batch is a dict, and the key of its target.
-    is_dict: bool = False
-    key: str | None = None
-    #: The number of parts of a batch that is a sequence. The last of several parts is the target.
-    parts: int = 2
-    #: The batch itself if it is a dict with methods of its own, as from a tokenizer.
-    own_dict: UserDict[str, Any] | None = None
+    #: Whether ``step`` gets inputs in the model's dtype, and targets as int64 or float32.
+    converts: bool = False
+    #: Whether an own ``collate`` gets the items of Hugging Face as tensors.
+    formats: bool = False
+    #: Whether a ``TensorDataset`` is cut into batches without the own ``collate``.
+    skips_collate: bool = False
+    #: The columns that are left out.
+    dropped: tuple[str, ...] = ()
+    #: Whether the model's ``training_step`` computes the loss.
+    uses_training_step: bool = False
+
+
+class Form(NamedTuple):
+    """A batch as the task has made it."""
+
+    #: The whole batch, on the device.
+    given: Any
+    #: Where it has its label.
+    label: Place | None
+    #: The inputs and the targets of the ``TorchBatch``, before anybody has replaced them.
+    x: Nested
+    y: Nested
 
 
 class TorchBatch(NamedTuple):
     """The examples of one step, as tensors on the device. Algorithms read it as a ``Batch``."""
 
     x: Nested
-    #: None if the examples have no targets.
+    #: In the dtypes that PyTorch's losses take. None if the examples have no targets.
     y: Nested
     weight: None = None
-    form: Form = Form()
+    form: Form | None = None
 
-    def as_given(self, x: Nested) -> Any:
-        """Returns the batch in the form of the task's data, with these inputs."""
-        if self.form.is_dict:
-            items = x if self.form.key is None else {**x, self.form.key: self.y}
-            if self.form.own_dict is None or not isinstance(items, dict):
-                return items
-            given = copy.copy(self.form.own_dict)
-            given.data = items
-            return given
-        if self.form.parts == 0:
-            return x
-        inputs = x if self.form.parts > 2 else (x,)
-        return inputs if self.form.parts == 1 else (*inputs, self.y)
+
+def given_targets(batch: TorchBatch) -> Nested:
+    """Returns the targets as a ``DataLoader`` gives them, unless an algorithm has replaced them."""
+    form = getattr(batch, "form", None)
+    if form is None or form.label is None or batch.y is not form.y:
+        return batch.y
+    return part_at(form.given, form.label)
+
+
+def as_given(batch: TorchBatch, x: Nested) -> Any:
+    """Returns the batch as a ``DataLoader`` gives it, with these inputs."""
+    form = batch.form
+    if form is None:
+        return [x, batch.y]
+    if x is form.x and batch.y is form.y:
+        return form.given
+    return _joined(form.given, form.label, x, given_targets(batch))
 
 
 class Batches:
     """The examples of ``dataset()``, ``test()`` or ``validation()``."""
 
-    def __init__(self, task: TorchTask, part: str, device: torch.device, model: nn.Module) -> None:
+    def __init__(
+        self,
+        task: TorchTask,
+        part: str,
+        device: torch.device,
+        model: nn.Module,
+        way: Way = Way(),  # noqa: B008 it cannot change
+    ) -> None:
         """Raises: UserError if the examples are not numbers."""
         self._task = task
         self._device = device
+        self._way = way
+        self._label = loading_of(task).label
+        self._has_step = has_step(task) or way.uses_training_step
         #: Floating-point inputs get the dtype of the model's weights, as NumPy prefers float64.
         self._dtype = next((p.dtype for p in model.parameters() if p.is_floating_point()), None)
         x, y = examples_of(task, part)
         self._x = mapped(np.asarray, x)
         self._y = mapped(np.asarray, y)
-        self._items = part_read(task, part).items
+        read = part_read(task, part)
+        self._items = read.items
+        if way.formats or not has_collate(task):
+            self._items = with_tensors(read.items)
+        elif read.is_of_tensors and not way.skips_collate:
+            self._items = TensorDataset(tensor_of(self._x), tensor_of(self._y))
         arrays = [*leaves(self._x), *leaves(self._y)]
         self._example_bytes = max(1, sum(array[:1].nbytes for array in arrays))
         if any(array.dtype.kind in "OSUT" for array in arrays):
@@ -95,19 +130,41 @@ class Batches:
             return
         batches_at_once = max(1, _AT_ONCE_BYTES // (size * self._example_bytes))
         for chosen in _pieces(indices, batches_at_once * size):
-            x, y, *_ = self.take(chosen)
-            sizes = map(len, _pieces(chosen, size))
-            yield from zip(sizes, map(TorchBatch, _cut(x, size), _cut(y, size)), strict=True)
+            x, y = self._moved_parts(*self._rows(chosen))
+            parts = zip(_pieces(chosen, size), _cut(x, size), _cut(y, size), strict=True)
+            for own, inputs, targets in parts:
+                yield len(own), self._batch([inputs, targets], 1, inputs)
 
     def take(self, indices: Indices) -> TorchBatch:
         """Returns the examples with these indices as a batch."""
         if self._items is None:
-            x = mapped(lambda array: tensor_of(array[indices]), self._x)
-            y = mapped(lambda array: tensor_of(array[indices]), self._y)
-            form = Form()
-        else:
-            x, y, form = _split(self._task.collate(_read(self._items, indices.tolist())))
-        return TorchBatch(self._moved(self._input, x), self._moved(self._target, y), form=form)
+            x, y = self._moved_parts(*self._rows(indices))
+            return self._batch([x, y], 1, x)
+        items = _read(self._items, indices.tolist())
+        if dropped := self._way.dropped:
+            items = [{key: one[key] for key in one if key not in dropped} for one in items]
+        made = self._task.collate(items)
+        label = label_place(made, self._label)
+        first = _inputs_of(made, label)
+        x, y = self._moved_parts(first, None if label is None else part_at(made, label))
+        given = _joined(made, label, x, y)
+        if self._has_step and isinstance(given, list | tuple):  # it may have further parts
+            given = self._moved(self._unchanged, given)
+        return self._batch(given, label, x)
+
+    def _rows(self, indices: Indices) -> tuple[Nested, Nested]:
+        x = mapped(lambda array: tensor_of(array[indices]), self._x)
+        return x, mapped(lambda array: tensor_of(array[indices]), self._y)
+
+    def _moved_parts(self, x: Nested, y: Nested) -> tuple[Nested, Nested]:
+        """Without a ``step``, Fluffle calls the model, and so chooses the dtype of its inputs."""
+        keeps_inputs = self._has_step and not self._way.converts
+        x = self._moved(self._unchanged if keeps_inputs else self._input, x)
+        return x, self._moved(self._target if self._way.converts else self._unchanged, y)
+
+    def _batch(self, given: Any, label: Place | None, x: Nested) -> TorchBatch:
+        y = None if label is None else self._moved(self._target, part_at(given, label))
+        return TorchBatch(x, y, form=Form(given, label, x, y))
 
     def _moved(self, convert: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
         """Converts each tensor in a value, and so moves it to the device. An object with a method
@@ -117,7 +174,7 @@ class Batches:
             return convert(value)
         moved = partial(self._moved, convert)
         if isinstance(value, Mapping):
-            return {key: moved(one) for key, one in value.items()}
+            return _mapping_like(value, {key: moved(one) for key, one in value.items()})
         if callable(getattr(value, "to", None)):
             return value.to(self._device)
         if isinstance(value, list | tuple):
@@ -128,6 +185,10 @@ class Batches:
                 object.__setattr__(value, field.name, moved(getattr(value, field.name)))
         return value
 
+    def _unchanged(self, tensor: torch.Tensor) -> torch.Tensor:
+        lacks_dtype = self._device.type == "mps" and tensor.dtype == torch.float64
+        return tensor.to(self._device, torch.float32 if lacks_dtype else None)
+
     def _input(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.to(self._device, self._dtype if tensor.is_floating_point() else None)
 
@@ -135,7 +196,7 @@ class Batches:
         """PyTorch's losses take classes only as int64, and numbers as float32 or float64."""
         if tensor.is_floating_point():
             dtype = torch.float64 if self._dtype == torch.float64 else torch.float32
-        elif tensor.dtype == torch.bool and has_step(self._task):
+        elif tensor.dtype == torch.bool and self._has_step:
             dtype = torch.bool  # it may be a mask, which as integers would select other rows
         else:
             dtype = torch.int64
@@ -152,19 +213,53 @@ def _read(items: Any, places: list[int]) -> list[Any]:
     return [items[place] for place in places]
 
 
-def _split(batch: Any) -> tuple[Nested, Nested, Form]:
-    """Returns the inputs and the targets of a batch."""
+def _inputs_of(batch: Any, label: Place | None) -> Nested:
+    """Returns a dict without its label, or the parts before the label. If there are none, returns
+    those after it.
+    """
     if isinstance(batch, Mapping):
-        key = target_key(batch)
-        inputs = {name: value for name, value in batch.items() if name != key}
-        form = Form(is_dict=True, key=key, own_dict=batch if isinstance(batch, UserDict) else None)
-        return inputs, None if key is None else batch[key], form
+        return {key: value for key, value in batch.items() if key != label}
     if not isinstance(batch, list | tuple):
-        return batch, None, Form(parts=0)
-    form = Form(parts=len(batch))
-    if len(batch) == 1:
-        return batch[0], None, form
-    return batch[0] if len(batch) == 2 else tuple(batch[:-1]), batch[-1], form
+        return batch
+    parts = batch[1:] if label == 0 else batch[: label if isinstance(label, int) else None]
+    return parts[0] if len(parts) == 1 else tuple(parts)
+
+
+def _joined(batch: Any, label: Place | None, x: Nested, y: Nested) -> Any:
+    """Returns a batch of the same type and order, with these inputs and targets."""
+    if isinstance(batch, Mapping):
+        if label is None and not isinstance(x, Mapping):
+            return x
+        entries = {**x} if label is None else {**x, label: y}
+        in_order = {key: entries[key] for key in batch if key in entries}
+        return _mapping_like(batch, in_order | entries)
+    if not isinstance(batch, list | tuple):
+        return x
+    if not isinstance(label, int):
+        parts = [x] if len(batch) == 1 else [*x]
+    elif label == 0:
+        parts = [y, x] if len(batch) == 2 else [y, *x]
+    else:
+        parts = [*([x] if label == 1 else x), y, *batch[label + 1 :]]
+    kind: Any = type(batch) if len(parts) == len(batch) else list
+    return getattr(kind, "_make", kind)(parts)
+
+
+def _mapping_like(mapping: Mapping[Any, Any], entries: dict[Any, Any]) -> Mapping[Any, Any]:
+    """Returns the entries in a dict with the methods of ``mapping``, such as a tokenizer's."""
+    if type(mapping) is dict:
+        return entries
+    has_same_keys = mapping.keys() == entries.keys()
+    if has_same_keys and all(mapping[key] is value for key, value in entries.items()):
+        return mapping
+    if not isinstance(mapping, MutableMapping):
+        return entries
+    like = copy.copy(mapping)
+    for key in mapping.keys() - entries.keys():
+        del like[key]
+    for key, value in entries.items():
+        like[key] = value
+    return like
 
 
 def _cut(value: Nested, size: int) -> Any:

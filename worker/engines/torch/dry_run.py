@@ -22,17 +22,22 @@ from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import is_structured, leaves, named_leaves
 from fluffle.worker.engines.torch.batches import TorchBatch
+from fluffle.worker.engines.torch.earlier_form import warnings_of
+from fluffle.worker.engines.torch.findings import trial_indices
+from fluffle.worker.engines.torch.frozen import changed_frozen, keeping_frozen
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
+from fluffle.worker.engines.torch.understood import check_label, tell_of_label, tell_of_way
 from fluffle.worker.engines.torch.unused_loss import watching_loss
 from fluffle.worker.engines.torch.weights import new_model
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch.task import TorchTask, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, has_collate, part_read
 
-#: The size of the tried batch. With 2 examples, a wrong axis could pass as 2 classes.
-_BATCH = 3
-#: The size of the batch that is made twice. A random flip leaves fewer examples equal by chance.
+#: The number of examples that are read twice. A random flip leaves fewer examples equal by chance.
 _COMPARED = 16
+#: The factor by which a trial moves the weights, and the share by which equal losses may differ.
+_MOVED = 0.5
+_ROUNDING = 1e-6
 
 #: The tasks that this process has tried.
 _tried: WeakSet[Task] = WeakSet()
@@ -57,18 +62,28 @@ def _try_out(trainer: TorchTrainer, parts: Sequence[str], experiment: Experiment
     has_test = "test" in parts
     # A sweep warns only once. Workers do not repeat what was said before the run.
     warns = log.isEnabledFor(logging.WARNING) and (has_test or not task.clients)
+    ways = []
     for part in parts:
         check_arrays(part, examples_of(task, part))
         with watching_loss(task) if warns and part == "dataset" else nullcontext():
             metrics = _try_batch(trainer, part)
         check_metrics(metrics, experiment)
         _warn_of_softmax(trainer, part)
+        ways.append(trainer.objective.findings.way)
+    check_label(task)
+    with seeded(trainer.plan.seed):
+        trainer.order.drawn()
     has_inputs = all(part_read(task, part).items is None for part in parts)
     if has_test and has_inputs:
         _refuse_own_collate(task)
     if warns:
         doubt_without_model(task, has_test, has_inputs, trainer.objective.takes_classes)
-        _warn_of_own_generator(trainer)
+        tell_of_label(task)
+        tell_of_way(task, trainer.model, ways)
+        for line in warnings_of(task):
+            log.warning("%s", line)
+    repeats = _warn_of_own_generator(trainer) if warns else False
+    _try_again(trainer, warns=repeats)
     _tried.add(task)
 
 
@@ -85,49 +100,92 @@ def _check_is_new(trainer: TorchTrainer) -> None:
 
 
 def _refuse_own_collate(task: TorchTask) -> None:
-    if getattr(task.collate, "__func__", None) is not TorchTask.collate:
+    if has_collate(task) and not part_read(task, "dataset").is_of_tensors:
         raise UserError(
-            "collate has no effect, because the examples are arrays or a TensorDataset, which "
-            "Fluffle cuts into batches itself. Use augment or preprocess instead."
+            "collate has no effect, because the examples are arrays, which Fluffle cuts into "
+            "batches itself. Pass a TensorDataset, or use augment or preprocess instead."
         )
 
 
-def _warn_of_own_generator(trainer: TorchTrainer) -> None:
-    """Warn if the seed does not decide what a training batch contains."""
-    batches = trainer.batches("dataset")
+def _warn_of_own_generator(trainer: TorchTrainer) -> bool:
+    """Warn if the seed does not decide what a training batch contains. Returns whether it does."""
+    batches = trainer.prepared("dataset", training=True)
+    indices = np.arange(_COMPARED, dtype=np.int32) % len(batches)
+    size = len(trial_indices(trainer, "dataset", training=True))
 
     def inputs() -> list[bytes]:
         with seeded(trainer.plan.seed):
-            batch = batches.take(np.arange(_COMPARED, dtype=np.int32) % len(batches))
-            x = trainer.task.augment(batch.x)
-        tensors = [one for one in leaves(x) if isinstance(one, torch.Tensor)]
-        return [view_of(one.to_dense()).tobytes() for one in tensors]
+            drawn = trainer.order.drawn()
+            made = [trainer.task.augment(batch.x) for _, batch in batches.of(indices, size)]
+        tensors = [one for x in made for one in leaves(x) if isinstance(one, torch.Tensor)]
+        return [drawn.tobytes(), *(view_of(one.to_dense()).tobytes() for one in tensors)]
 
-    if inputs() != inputs():
+    repeats = inputs() == inputs()
+    if not repeats:
         log.warning(
-            "the training examples or their augmentation use a random generator of their own, so "
-            "this run cannot be repeated exactly. Use the global generators, such as torch.rand."
+            "the training examples, their sampler or their augmentation use a random generator of "
+            "their own, so this run cannot be repeated exactly. Use the global generators, such "
+            "as torch.rand."
+        )
+    return repeats
+
+
+def _try_again(trainer: TorchTrainer, warns: bool) -> None:
+    """An averaged teacher changes only once the other weights have moved. So this trial moves them.
+
+    Raises: UserError if ``step`` then changes a frozen parameter.
+    """
+    batches = trainer.prepared("dataset", training=True)
+    if not trainer.objective.has_step:
+        return
+    indices = trial_indices(trainer, "dataset", training=True)
+
+    def loss() -> float:
+        trainer.weights.load(trainer.weights.first)
+        trainer.weights.set_mode(True)
+        for parameter in trainer.weights.parameters:
+            parameter.detach().mul_(_MOVED)
+        with seeded(trainer.plan.seed), torch.enable_grad(), trainer.allowing(len(indices)):
+            batch = batches.take(indices)
+            batch = batch._replace(x=trainer.task.augment(batch.x))
+            return float(trainer.loss_of(batch).detach())
+
+    with keeping_frozen(trainer.model):
+        first, second = loss(), loss()
+    if warns and abs(first - second) > _ROUNDING * abs(first):
+        log.warning(
+            "step() gives another loss for the same weights and examples, so it keeps something "
+            "outside the model, such as a teacher or a counter. Clients do not send this, and "
+            "share it with the other clients of their process. Make it a layer or a buffer of the "
+            "model."
         )
 
 
 def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
     """Compute the loss and the metrics of one batch. Returns the names of the metrics, as keys."""
     is_training = part == "dataset"
-    batches = trainer.batches(part)
+    batches = trainer.prepared(part, is_training)
+    indices = trial_indices(trainer, part, is_training)
     before = {key: one.detach().clone() for key, one in trainer.model.named_parameters()}
     with seeded(trainer.plan.seed), torch.set_grad_enabled(is_training):
         trainer.weights.set_mode(is_training)
         flags = _flags_of(trainer.model)
-        batch = batches.take(np.arange(_BATCH, dtype=np.int32) % len(batches))
+        batch = batches.take(indices)
         if is_training:
             batch = batch._replace(x=trainer.task.augment(batch.x))
         try:
-            with trainer.objective.precision():
+            with trainer.allowing(len(indices)), trainer.objective.precision():
                 outputs = trainer.objective.predict(batch)
-                _check_outputs(trainer, part, outputs)
+                _check_outputs(trainer, part, outputs, batch)
                 loss = trainer.objective.loss_of(batch, outputs)
-        except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            if isinstance(error, UserError) or trainer.objective.has_step:
+        except Exception as error:
+            if trainer.objective.findings.way.uses_training_step:
+                raise UserError(
+                    f"the model's training_step fails: "
+                    f"{describe(error, 300)}. Compute the loss in step(model, batch)."
+                ) from error
+            is_of_tensors = isinstance(error, RuntimeError | ValueError | IndexError | TypeError)
+            if isinstance(error, UserError) or trainer.objective.has_step or not is_of_tensors:
                 raise
             raise UserError(
                 f"{part}(): the model or the loss does not accept a batch of {_shown(batch.x, 'x')}"
@@ -147,7 +205,7 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
                     "function that makes the model."
                 )
     _check_unchanged(trainer.model, before, flags)
-    return dict.fromkeys(trainer.objective.measured(batch, _BATCH, loss), 0.0)
+    return dict.fromkeys(trainer.objective.measured(batch, len(indices), loss), 0.0)
 
 
 def _advice(batch: TorchBatch) -> str:
@@ -178,10 +236,7 @@ def _check_unchanged(
         if torch.equal(parameter, before[key]):
             continue
         if not parameter.requires_grad:
-            raise UserError(
-                f"the model changes its frozen parameter {key}, but clients do not send frozen "
-                "parameters. Make it a buffer, with register_buffer."
-            )
+            raise changed_frozen(key)
         for path, name in raised:
             if path == key.rpartition(".")[0]:
                 raise UserError(
@@ -191,7 +246,7 @@ def _check_unchanged(
                 )
 
 
-def _check_outputs(trainer: TorchTrainer, part: str, outputs: object) -> None:
+def _check_outputs(trainer: TorchTrainer, part: str, outputs: object, batch: TorchBatch) -> None:
     """Check that the model has an output for each class. On a GPU, a wrong label would end the
     process. Raises: UserError.
     """
@@ -200,13 +255,22 @@ def _check_outputs(trainer: TorchTrainer, part: str, outputs: object) -> None:
     y = examples_of(task, part).y
     if not (objective.takes_classes and isinstance(outputs, torch.Tensor)) or is_structured(y):
         return
+    if outputs.ndim == 1 and isinstance(batch.y, torch.Tensor) and batch.y.numel() == 1:
+        outputs = outputs[None]  # the model has squeezed a batch of one example
     if outputs.ndim < 2 or outputs.shape[1] == 1:
         raise UserError(
             "the model has one output, but the cross-entropy needs one for each class. For two "
             "classes use loss=nn.BCEWithLogitsLoss(), and for numbers loss=nn.MSELoss()."
         )
     labels = np.asarray(y)
-    if labels.dtype.kind not in "iu":
+    is_one_each = isinstance(batch.y, torch.Tensor) and batch.y.shape != outputs.shape
+    if is_one_each and batch.y.is_floating_point():
+        if (labels % 1 != 0).any() or (batch.y % 1 != 0).any():
+            raise UserError(
+                f"{part}(): the cross-entropy takes classes as whole numbers, but the targets have "
+                "fractions. To learn numbers, use loss=nn.MSELoss()."
+            )
+    elif labels.dtype.kind not in "iu":
         return
     classes = outputs.shape[1]
     wrong = np.argwhere(((labels < 0) | (labels >= classes)) & (labels != objective.ignored))

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, SupportsFloat
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, NamedTuple, SupportsFloat
 
 import torch
 from torch import nn
 
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
-from fluffle.worker.engines.torch.batches import TorchBatch
+from fluffle.worker.engines.torch.batches import TorchBatch, Way, as_given, given_targets
+from fluffle.worker.engines.torch.earlier_form import Caller, Compared
 from fluffle.worker.engines.torch.means import Mean
-from fluffle.worker.engines.torch.targets import Targets
+from fluffle.worker.engines.torch.targets import IGNORED, Targets
+from fluffle.worker.engines.torch.watching import Divisors
 from fluffle.worker.tasks.torch.task import Measure, TorchTask, has_step
 
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -29,6 +32,19 @@ _THRESHOLDS = {
 _OF_CLASSES = (nn.CrossEntropyLoss, nn.functional.cross_entropy, nn.NLLLoss, nn.functional.nll_loss)
 
 
+class Findings(NamedTuple):
+    """What a trial batch has shown about a task's own code (``findings.py``)."""
+
+    way: Way = Way()
+    #: Whether the loss is the sum over the examples of a batch.
+    sums: bool = False
+    #: Whether the number by which the loss divides says how much a batch counts.
+    divides: bool = False
+    #: Whether the code takes the labels as positions in the outputs, and which label it ignores.
+    has_classes: bool = False
+    ignored: int | None = None
+
+
 class Objective:
     """The forward pass and the loss of one model."""
 
@@ -38,24 +54,52 @@ class Objective:
         self._task = task
         self._model = model
         self._device = device
-        #: Whether the task's own ``step`` computes the loss.
-        self.has_step = has_step(task)
         self._loss = _loss_of(task, device)
-        kind = type(self._loss) if isinstance(self._loss, nn.Module) else self._loss
-        self._has_own_loss = not str(getattr(kind, "__module__", "")).startswith("torch.")
-        self._threshold = _THRESHOLDS.get(kind)
-        #: Whether the loss takes one output for each class, and the number of the true class.
-        self.takes_classes = kind in _OF_CLASSES and not self.has_step
-        #: Whether the loss applies a softmax to the outputs.
-        self.takes_logits = kind in _OF_CLASSES[:2] and not self.has_step
-        ignored = getattr(self._loss, "ignore_index", None)
-        #: The target that marks a place without a class.
-        self.ignored = ignored if isinstance(ignored, int) else -100
+        self._kind = _kind_of(self._loss)
+        self._caller = Caller(task)
+        #: The trainer sets these before each training and each evaluation.
+        self.findings = Findings()
+        #: How many batches this training has had.
+        self.steps = 0
         self._loss_of_step: Any = None
-        #: The class name of the newest step's result, if this result has a loss and logits.
-        self._output_kind = ""
-        #: The outputs from which the newest loss was computed.
+        #: What the newest loss has divided by, if that is known.
+        self.divisor: SupportsFloat | None = None
+        #: The newest result of ``predict``, and what the model has returned for it.
+        self._predicted: tuple[Any, Any] = None, None
+        #: The outputs from which the newest loss was computed, as PyTorch's losses take them.
         self.outputs: Any = None
+        self._given_outputs: Any = None
+
+    @property
+    def has_step(self) -> bool:
+        """Whether the task's ``step`` or the model's ``training_step`` computes the loss."""
+        return has_step(self._task) or self.findings.way.uses_training_step
+
+    @property
+    def has_own_loss(self) -> bool:
+        """Whether the user's code computes the loss, and not one of PyTorch's losses."""
+        return self.has_step or not _is_of_pytorch(self._loss)
+
+    @property
+    def takes_classes(self) -> bool:
+        """Whether PyTorch's loss takes one output for each class, and the true class."""
+        return self._kind in _OF_CLASSES and not self.has_step
+
+    @property
+    def takes_logits(self) -> bool:
+        """Whether PyTorch's loss applies a softmax to the outputs."""
+        return self._kind in _OF_CLASSES[:2] and not self.has_step
+
+    @property
+    def has_classes(self) -> bool:
+        """Whether the outputs are known to be one score for each class."""
+        return self.takes_classes or self.findings.has_classes
+
+    @property
+    def ignored(self) -> int:
+        """The target that marks a place without a class."""
+        named = (self.findings.ignored, getattr(self._loss, "ignore_index", None))
+        return next((one for one in named if isinstance(one, int) and one != IGNORED), IGNORED)
 
     def precision(self) -> AbstractContextManager[Any]:
         """Returns the context in which the forward pass and the loss are computed."""
@@ -65,43 +109,86 @@ class Objective:
     def predict(self, batch: TorchBatch) -> Nested:
         """Returns the model's outputs. If the task's own step returns none, the result is None."""
         x = self._task.preprocess(batch.x)
-        if not self.has_step:
-            outputs = _called(self._model, x)
-            if isinstance(outputs, torch.Tensor):
-                return outputs
-            if isinstance(outputs, tuple) and self._has_own_loss:  # it may use auxiliary outputs
-                return outputs
-            return getattr(outputs, "logits", outputs)  # as in transformers
-        stepped = self._task.step(self._model, batch.as_given(x))
-        if isinstance(stepped, tuple) and len(stepped) == 2:
-            self._loss_of_step, outputs = stepped
+        if self.has_step:
+            with self._watching() as divisors:
+                self._loss_of_step, outputs = self._stepped(batch, x)
+                self._loss_of_step = self._one_number(self._loss_of_step, divisors)
             return outputs
-        self._loss_of_step = getattr(stepped, "loss", stepped)
-        self._output_kind = type(stepped).__name__ if hasattr(stepped, "logits") else ""
-        if stepped is not None and self._loss_of_step is None:
+        given = outputs = _called(self._model, x)
+        if not (isinstance(given, tuple) and self.has_own_loss):
+            outputs = getattr(given, "logits", given)  # as in transformers
+        self._predicted = outputs, given
+        return outputs
+
+    def _stepped(self, batch: TorchBatch, x: Nested) -> tuple[Any, Nested]:
+        """Returns the loss and the outputs of a step."""
+        if self.findings.way.uses_training_step:
+            return self._training_step(as_given(batch, x), x)
+        stepped = self._task.step(self._model, as_given(batch, x))
+        if isinstance(stepped, tuple) and len(stepped) == 2:
+            return stepped
+        loss = getattr(stepped, "loss", stepped)
+        if stepped is not None and loss is None:
             raise UserError(_without_loss(batch))
-        return getattr(stepped, "logits", None)
+        return loss, getattr(stepped, "logits", None)
+
+    def _training_step(self, given: Any, x: Nested) -> tuple[Any, Nested]:
+        """Lightning's method returns no outputs, so they are those of ``forward``."""
+        method: Any = self._model.training_step
+        arguments = (given, self.steps)[: len(inspect.signature(method).parameters)]
+        seen: list[Any] = []
+        with self._model.register_forward_hook(lambda _, __, outputs: seen.append(outputs)):
+            stepped = method(*arguments)
+        if not (seen or self._model.training):
+            with suppress(Exception):  # the module need not have a ``forward`` for these inputs
+                seen.append(_called(self._model, x))
+        loss = stepped.get("loss") if isinstance(stepped, Mapping) else stepped
+        return loss, getattr(seen[0], "logits", seen[0]) if seen else None
 
     def loss_of(self, batch: TorchBatch, outputs: Nested) -> torch.Tensor:
         """Returns the task's loss for the result of ``predict``. Raises: UserError."""
+        predicted, given = self._predicted
+        self._predicted = None, None
+        if outputs is not predicted:
+            given = outputs
         if isinstance(outputs, torch.Tensor) and outputs.dtype in _HALF.values():
             outputs = outputs.float()
         if _is_squeezed(outputs, batch.y):
             outputs = outputs[None]
-        self.outputs = outputs.detach() if isinstance(outputs, torch.Tensor) else outputs
+        self.outputs = _detached(outputs)
+        self._given_outputs = _detached(given)
         if self.has_step:
-            loss = self._loss_of_step
-        elif batch.y is None:
+            loss: torch.Tensor = self._loss_of_step
+            return loss
+        if batch.y is None:
             raise UserError(
-                "the examples have no target. Return items (x, y) or dicts with the key 'label', "
+                "the examples have no target. Return items (x, y), name their target with label=, "
                 "or compute the loss in step(model, batch)."
             )
-        else:
-            loss = self._loss(outputs, self._fitted(batch.y, outputs))
+        fitted = Compared(outputs, self._fitted(batch.y, outputs))
+        plain = Compared(given, given_targets(batch))
+        call = self._call("the loss", self._loss, plain, fitted)
+        with self._watching() as divisors:
+            return self._one_number(call(), divisors)
+
+    def _call(
+        self, name: str, function: Measure, plain: Compared, fitted: Compared
+    ) -> Callable[[], Any]:
+        """Only PyTorch's own losses get adapted shapes and dtypes."""
+        if _is_of_pytorch(function):
+            return partial(function, *fitted)
+        return self._caller.prepared(name, function, plain, fitted)
+
+    def _watching(self) -> AbstractContextManager[Divisors | None]:
+        return Divisors() if self.findings.divides else nullcontext()
+
+    def _one_number(self, loss: Any, divisors: Divisors | None) -> torch.Tensor:
         if not isinstance(loss, torch.Tensor):
             source = "step()" if self.has_step else "the loss"
             raise UserError(f"{source} returned a {type(loss).__name__}. Return a tensor.")
-        return loss if loss.ndim == 0 else loss.mean()
+        number = loss if loss.ndim == 0 else loss.mean()
+        self.divisor = None if divisors is None else divisors.of(number)
+        return number
 
     def measured(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> dict[str, Mean]:
         """Returns the loss and the metrics of the batch whose loss was computed last.
@@ -111,61 +198,69 @@ class Objective:
         outputs = self.outputs
         y = self._fitted(batch.y, outputs)
         targets = self._targets(y)
-        means = {"loss": Mean(loss.detach(), self._weight_of_loss(loss, targets, size))}
+        means = {"loss": self._mean_loss(loss.detach(), targets, size)}
         if self._task.metrics is None:
             accuracy = self._accuracy(outputs, y, size)
             return means if accuracy is None else means | {"accuracy": accuracy}
         if outputs is None and self._task.metrics:
+            if self._model.training:  # a detector has outputs only in evaluations
+                return means
             raise UserError(
                 "the metrics need the model's outputs. Return (loss, outputs) in step()."
             )
         weight = size if targets is None else size * targets.counted().any()
+        plain = Compared(self._given_outputs, given_targets(batch))
         with torch.no_grad():
-            metrics = self._task.metrics.items()
-            return means | {name: Mean(metric(outputs, y), weight) for name, metric in metrics}
+            for name, metric in self._task.metrics.items():
+                call = self._call(f"the metric {name}", metric, plain, Compared(outputs, y))
+                means[name] = Mean(call(), weight)
+        return means
 
     def _targets(self, y: Nested) -> Targets | None:
         """Returns the targets that the loss has compared, or None if they are not classes."""
-        may_be_classes = self.takes_classes or self.has_step or self._has_own_loss
+        may_be_classes = self.takes_classes or self.has_own_loss
         if not (may_be_classes and isinstance(y, torch.Tensor) and y.dtype == torch.int64):
             return None
         return Targets(y, self.ignored)
 
-    def _weight_of_loss(
-        self, loss: torch.Tensor, targets: Targets | None, size: int
-    ) -> SupportsFloat:
-        """Returns the number by which the loss has divided, so that batch sizes change no mean."""
+    def _mean_loss(self, loss: torch.Tensor, targets: Targets | None, size: int) -> Mean:
+        """Weighs the loss with the number by which it has divided, so that batch sizes change no
+        mean. A sum becomes a mean over the examples.
+        """
+        reduction = None if self.has_own_loss else getattr(self._loss, "reduction", "mean")
+        if self.findings.sums or reduction == "sum":
+            return Mean(loss / size, size)
+        if self.divisor is not None:
+            return Mean(loss, self.divisor)
         if targets is None:
-            return size
-        if self.takes_classes and getattr(self._loss, "reduction", "mean") == "mean":
-            of_classes = getattr(self._loss, "weight", None)
-            return targets.number() if of_classes is None else targets.weight(of_classes)
-        if self._output_kind and getattr(self.outputs, "shape", ())[:-1] == targets.y.shape:
-            # As in transformers, whose language models predict no first token.
-            is_shifted = "CausalLMOutput" in self._output_kind
-            return (targets._replace(y=targets.y[..., 1:]) if is_shifted else targets).number()
-        # Nothing shows by what another loss divides. Without targets, it may be 0 / 0.
-        weight: SupportsFloat = size * (targets.counted().any() | ~loss.isnan())
-        return weight
+            return Mean(loss, size)
+        if self.takes_classes and reduction == "mean":
+            return Mean(loss, targets.divisor(getattr(self._loss, "weight", None)))
+        # Without targets, the loss may be 0 / 0.
+        return Mean(loss, size * (targets.counted().any() | ~loss.isnan()))
 
     def _fitted(self, y: Nested, outputs: Nested) -> Nested:
-        """Returns targets in the form of the outputs. PyTorch would compare each of n outputs of
-        shape (n, 1) with each of n targets of shape (n,).
+        """Returns targets in the form that PyTorch's losses take. They would compare each of n
+        outputs of shape (n, 1) with each of n targets of shape (n,).
         """
         if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
             return y
-        if not self.takes_classes and y.numel() == outputs.numel():
+        if y.numel() == outputs.numel() and not self.takes_classes:
             is_column = y.squeeze().shape == outputs.squeeze().shape
             return (y.reshape(outputs.shape) if is_column else y).to(outputs.dtype)
-        is_column = y.ndim == outputs.ndim == 2 and y.shape[1] == 1
-        return y[:, 0].long() if is_column and self.takes_classes else y
+        if not self.takes_classes or y.shape == outputs.shape:
+            return y
+        is_column = y.ndim == outputs.ndim > 1 and y.shape[1] == 1
+        return (y[:, 0] if is_column else y).long()
 
     def _accuracy(self, outputs: Nested, y: Nested, size: int) -> Mean | None:
         """Returns the share of right predictions, or None if the targets are not classes."""
         if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
             return None
-        if self._threshold is not None:
-            return Mean(((outputs > self._threshold) == (y > 0.5)).float().mean(), size)
+        if (threshold := _THRESHOLDS.get(self._kind)) is not None:
+            return Mean(((outputs > threshold) == (y > 0.5)).float().mean(), size)
+        if not self.has_classes:
+            return None
         if self.takes_classes and y.shape == outputs.shape:  # probabilities of classes
             y = y.argmax(1)
         # A step's outputs for a sequence may have any layout, and may be shifted.
@@ -202,7 +297,7 @@ def single_values_allowed(model: nn.Module) -> Iterator[None]:
 
 
 def _without_loss(batch: TorchBatch) -> str:
-    key = batch.form.key
+    key = batch.form and batch.form.label
     remedy = "Add this column." if key in (None, "labels") else f"Rename the column {key!r}."
     return (
         "step() returned an output without a loss. A model from transformers computes the loss "
@@ -215,6 +310,18 @@ def _is_squeezed(outputs: Nested, y: Nested) -> bool:
     if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
         return False
     return bool(outputs.ndim == 1 and y.ndim > 0 and y.numel() == 1 and len(outputs) > 1)
+
+
+def _detached(outputs: Nested) -> Nested:
+    return outputs.detach() if isinstance(outputs, torch.Tensor) else outputs
+
+
+def _kind_of(function: Any) -> Any:
+    return type(function) if isinstance(function, nn.Module) else function
+
+
+def _is_of_pytorch(function: Any) -> bool:
+    return str(getattr(_kind_of(function), "__module__", "")).startswith("torch.")
 
 
 def _called(model: nn.Module, x: Nested) -> Nested:

@@ -10,6 +10,9 @@ import torch
 from fluffle.worker.engines.torch.means import Mean
 from fluffle.worker.engines.torch.tensors import view_of
 
+#: The target that PyTorch's losses ignore by default.
+IGNORED = -100
+
 
 class Targets(NamedTuple):
     """The true classes of a batch, and the value that marks a place without a class."""
@@ -25,8 +28,10 @@ class Targets(NamedTuple):
         """Returns whether each target counts."""
         return self.y != self.ignored
 
-    def weight(self, of_classes: torch.Tensor) -> torch.Tensor:
+    def divisor(self, of_classes: torch.Tensor | None) -> torch.Tensor | _Number:
         """Returns the sum by which a loss with these weights of the classes divides."""
+        if of_classes is None:
+            return self.number()
         counted = self.counted()
         return (of_classes[self.y * counted] * counted).sum()
 

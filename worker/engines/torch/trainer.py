@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -16,22 +16,25 @@ from fluffle.base.generators import seeded
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import Array, group, misfit, spec
 from fluffle.worker.aliases import Gradient
-from fluffle.worker.engines.torch.batches import Batches, TorchBatch
+from fluffle.worker.engines.torch.batches import Batches, TorchBatch, Way
+from fluffle.worker.engines.torch.findings import findings_of
+from fluffle.worker.engines.torch.frozen import keeping_frozen
 from fluffle.worker.engines.torch.means import Means
 from fluffle.worker.engines.torch.objective import Objective, single_values_allowed
 from fluffle.worker.engines.torch.optimizers import LocalOptimizer
+from fluffle.worker.engines.torch.order import Order
 from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.tensors import array_of, tensor_of
 from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.registry import trying
-from fluffle.worker.tasks.torch.task import TorchTask
+from fluffle.worker.tasks.torch.task import TorchTask, loading_of
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given
 from fluffle.worker.training.confusion import counted
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
 from fluffle.worker.training.message_size import check_fits
-from fluffle.worker.training.model_trainer import EVALUATION_BATCH, ModelTrainer
+from fluffle.worker.training.model_trainer import ModelTrainer
 from fluffle.worker.training.seeds import Purpose
 
 Stop = Callable[[], bool] | None
@@ -59,7 +62,7 @@ class TorchTrainer(ModelTrainer):
             plan.training, named, scales_loss=self.task.mixed_precision == "float16"
         )
         _ = self._stages  # fail now if the phases of the algorithm do not fit
-        self._examples: dict[str, Batches] = {}
+        self._examples: dict[tuple[str, Way], Batches] = {}
         #: The whole model that an evaluation has loaded, until something else is loaded.
         self._evaluated: Tensors | None = None
 
@@ -91,7 +94,8 @@ class TorchTrainer(ModelTrainer):
             again.update(local.state)
             return self._outward(local.tensors)
 
-        turn_of = self._turn_of(base, job, len(self._indices_of(job.client)))
+        of_epoch = self.order.length(len(self._indices_of(job.client)))
+        turn_of = self._turn_of(base, job, of_epoch)
         turn = turn_of(local_training, lambda: self._gradient_at(self._whole_of(base), job))
         given = self._trying(lambda: self._algorithm.before(turn))
         trained = self._train(self._whole_of(base, job.state), job, given, "order", stop)
@@ -100,11 +104,31 @@ class TorchTrainer(ModelTrainer):
         ended.seconds = time.perf_counter() - started
         return ended
 
-    def batches(self, part: str) -> Batches:
+    @cached_property
+    def order(self) -> Order:
+        """The order of the training examples. Raises: UserError."""
+        return trying(self.task, lambda: Order(self.task, self.plan.training.batch_size))
+
+    def batch_size(self, training: bool) -> int:
+        """Returns the number of examples in a batch of a training or of an evaluation."""
+        own = None if training else self.plan.evaluation.examples_at_once
+        return own or self.plan.training.batch_size
+
+    def batches(self, part: str, way: Way = Way()) -> Batches:  # noqa: B008 it cannot change
         """Returns the examples of ``dataset()``, ``test()`` or ``validation()``."""
-        if part not in self._examples:
-            self._examples[part] = Batches(self.task, part, device(), self.model)
-        return self._examples[part]
+        if (part, way) not in self._examples:
+            self._examples[part, way] = Batches(self.task, part, device(), self.model, way)
+        return self._examples[part, way]
+
+    def prepared(self, part: str, training: bool) -> Batches:
+        """Prepare the objective for a training or an evaluation. Returns the examples in the way
+        that the task needs. The first call changes the model's weights.
+        """
+        reset = partial(self._load, self.weights.first, training)
+        found = trying(self.task, lambda: findings_of(self, part, training, reset))
+        self.objective.findings = found
+        self.objective.steps = 0
+        return self.batches(part, found.way)
 
     def _train(
         self, whole: Tensors, job: Job, given: Given, purpose: Purpose, stop: Stop
@@ -114,13 +138,14 @@ class TorchTrainer(ModelTrainer):
         indices = self._indices_of(job.client)
         rng = job.streams(self.plan.seed).generator(purpose)
         context = self._context(whole, given)
+        batches = self.prepared("dataset", training=True)
         means = Means()
 
         def run_epochs() -> bool:
             """Returns whether the training was not stopped."""
             for still, chosen, is_last in self._epochs_of(indices, job, rng):
                 with self.weights.holding(still) if still else nullcontext():
-                    for size, batch in self._training_batches(chosen):
+                    for size, batch in self._training_batches(batches, chosen):
                         if stop is not None and stop():
                             return False
                         loss = self._step(batch, size, context)
@@ -131,8 +156,9 @@ class TorchTrainer(ModelTrainer):
         with seeded(int(rng.integers(2**63))), torch.enable_grad():
             self._load(whole, training=True)
             self._optimizer.begin(job, purpose)
-            if not trying(self.task, run_epochs):
-                raise TrainingStopped
+            with keeping_frozen(self.model) if self.objective.has_step else nullcontext():
+                if not trying(self.task, run_epochs):
+                    raise TrainingStopped
         metrics = means.values()
         self._check_inputs("dataset", indices, metrics)
         state = self._optimizer.kept(purpose)
@@ -144,33 +170,36 @@ class TorchTrainer(ModelTrainer):
         """Yields for each epoch: the weights that do not change, the examples in their order, and
         whether this is the last epoch.
         """
-        epochs, of_last = self._counts(len(indices), job)
+        epochs, of_last = self._counts(self.order.length(len(indices)), job)
         *earlier, last = self._stages
         for stage in earlier:
             epochs -= stage.epochs
             for _ in range(stage.epochs):
-                yield stage.still, rng.permutation(indices), False
+                yield stage.still, self.order.epoch(indices, rng), False
         for _ in range(epochs - 1):
-            yield last.still, rng.permutation(indices), False
-        yield last.still, rng.permutation(indices)[:of_last], True
+            yield last.still, self.order.epoch(indices, rng), False
+        yield last.still, self.order.epoch(indices, rng)[:of_last], True
 
-    def _training_batches(self, indices: Indices) -> Iterator[tuple[int, TorchBatch]]:
-        for size, batch in self.batches("dataset").of(indices, self.plan.training.batch_size):
+    def _training_batches(
+        self, batches: Batches, indices: Indices
+    ) -> Iterator[tuple[int, TorchBatch]]:
+        for size, batch in batches.of(indices, self.plan.training.batch_size):
             x = self.task.augment(batch.x)
             yield size, batch if x is batch.x else batch._replace(x=x)
 
     def _step(self, batch: Any, size: int, context: Context) -> torch.Tensor:
         """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
-        with self._allowing(size), self.objective.precision():
+        with self.allowing(size), self.objective.precision():
             loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
         changes = type(self._algorithm).gradients is not Algorithm.gradients
         self._optimizer.step(loss, partial(self._changed, context) if changes else None)
+        self.objective.steps += 1
         return loss
 
     def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
         return self._trying(partial(self._algorithm.gradients, gradients, context))
 
-    def _allowing(self, size: int) -> AbstractContextManager[None]:
+    def allowing(self, size: int) -> AbstractContextManager[None]:
         """Returns the context in which the model can train on a batch of this size."""
         return single_values_allowed(self.model) if size == 1 else nullcontext()
 
@@ -201,10 +230,11 @@ class TorchTrainer(ModelTrainer):
         """
         indices = self._indices_of(job.client)
         rng = job.streams(self.plan.seed).generator("gradient")
+        batches = self.prepared("dataset", training=True)
 
         def add_gradients() -> None:
-            for size, batch in self._training_batches(indices):
-                with self._allowing(size):
+            for size, batch in self._training_batches(batches, indices):
+                with self.allowing(size):
                     loss = self.loss_of(batch)
                 (loss * (size / len(indices))).backward()
 
@@ -234,12 +264,18 @@ class TorchTrainer(ModelTrainer):
 
     def _measure(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
         use_one_core()
-        batches = self.batches(part)
+        batches = self.prepared(part, training=False)
+        whole = self.batch_size(training=False)
         means = Means()
 
         def measure() -> None:
-            for size, batch in batches.of(indices, self._evaluation_batch):
-                loss = self.loss_of(batch)
+            for size, batch in batches.of(indices, whole):
+                try:
+                    loss = self.loss_of(batch)
+                except RuntimeError:
+                    if not (loading_of(self.task).drop_last and size < whole < len(indices)):
+                        raise
+                    return  # the model takes only whole batches
                 means.add(self.objective.measured(batch, size, loss))
 
         with seeded(self.plan.seed), torch.no_grad():
@@ -250,7 +286,10 @@ class TorchTrainer(ModelTrainer):
 
     def confusion(self, weights: Tensors) -> NDArray[np.int64] | None:
         """Returns the confusion matrix of a version, as ``confusion.counted`` does."""
-        batches = self.batches("test")
+        with on_one_core():
+            batches = self.prepared("test", training=False)
+        if not self.objective.has_classes:
+            return None
 
         def outputs_of(indices: Indices) -> Array | None:
             with seeded(self.plan.seed):
@@ -260,13 +299,8 @@ class TorchTrainer(ModelTrainer):
 
         with on_one_core(), torch.no_grad():
             self._load(self._checked(self._whole_of(weights)), training=False)
-            return counted(self.plan, outputs_of, self._evaluation_batch, self.objective.ignored)
-
-    @property
-    def _evaluation_batch(self) -> int:
-        """Without gradients, a few batches of the training fit into the same memory."""
-        size = self.plan.training.batch_size
-        return max(size, min(4 * size, EVALUATION_BATCH))
+            size = self.batch_size(training=False)
+            return counted(self.plan, outputs_of, size, self.objective.ignored)
 
 
 def _on_device(array: Array) -> torch.Tensor:

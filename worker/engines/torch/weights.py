@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,12 +23,13 @@ from fluffle.base.generators import seeded
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import DTYPES, is_bounded, spec
-from fluffle.worker.engines.torch.batches import Batches
+from fluffle.worker.engines.torch.batches import Batches, Way
 from fluffle.worker.engines.torch.copies import arrays_of, assign
 from fluffle.worker.engines.torch.memory import free_unused, note_model
-from fluffle.worker.engines.torch.objective import Objective
+from fluffle.worker.engines.torch.objective import Findings, Objective
 from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.tensors import view_of
+from fluffle.worker.engines.torch.ways import first_working, ways_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
 from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.torch_internals import buffers_of
@@ -55,11 +56,21 @@ def new_model(task: TorchTask, seed: int) -> nn.Module:
 
 def _call_once(task: TorchTask, model: nn.Module, seed: int) -> None:
     """Make the weights of lazy layers, which learn their shapes from the first batch."""
-    batches = Batches(task, "dataset", _CPU, model)
-    with seeded(seed):
-        batch = batches.take(np.arange(2, dtype=np.int32) % len(batches))
-    with on_one_core(), seeded(seed), torch.no_grad():
-        Objective(task, model.eval(), _CPU).predict(batch)
+
+    def call(choice: tuple[int, Way]) -> None:
+        size, way = choice
+        batches = Batches(task, "dataset", _CPU, model, way)
+        with seeded(seed):
+            batch = batches.take(np.arange(size, dtype=np.int32) % len(batches))
+        with on_one_core(), seeded(seed), torch.no_grad():
+            objective = Objective(task, model.eval(), _CPU)
+            objective.findings = Findings(way)
+            objective.predict(batch)
+
+    # Examples of different sizes make only batches of one.
+    choices = [*product((2, 1), ways_of(task, "dataset", model))]
+    if first_working(choices, call) is None:
+        call(choices[0])
 
 
 class _Place(NamedTuple):

@@ -6,7 +6,7 @@ of Fluffle sees it as a pair (x, y), in which x has the items' positions and y t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -19,12 +19,8 @@ from fluffle.worker.aliases import Leaf, Nested
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.declared import columns_of, reordered
 from fluffle.worker.data.origins import Origin, note, origin_of
-from fluffle.worker.data.structure import Examples, count_of, mapped
-
-#: If an item is a dict, the first of these keys that it has is its target.
-_TARGET_KEYS = ("labels", "label", "target", "y")
-#: How many items are read to check that a data set's list of labels belongs to its items.
-_COMPARED = 16
+from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
+from fluffle.worker.tasks.torch.labels import Place, is_of_hugging_face, labels_of_items
 
 
 @dataclass(frozen=True)
@@ -38,39 +34,65 @@ class Part:
     owners: NDArray[Any] | None = None
     #: The clients' names, in the order of their numbers.
     clients: tuple[str, ...] = ()
+    #: The data as the task has returned them.
+    given: Any = None
+    #: Whether the arrays are those of a ``TensorDataset``, whose items an own ``collate`` gets.
+    is_of_tensors: bool = False
 
 
-def part_of(data: Any, source: str) -> Part:
-    """Returns these data as a ``Part``. source: their name in errors. Raises: UserError."""
+def part_of(data: Any, source: str, label: Place | None = None) -> Part:
+    """Returns these data as a ``Part``. Raises: UserError.
+
+    source: their name in errors. label: where the user says that an item has its label.
+    """
+    return replace(_part_of(data, source, label), given=data)
+
+
+def _part_of(data: Any, source: str, label: Place | None) -> Part:
     from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
     if isinstance(data, ClientData):
         return Part(data.examples, owners=data.owners, clients=data.clients)
     if isinstance(data, DataLoader):
         raise UserError(
-            f"{source} is a DataLoader, but Fluffle makes the batches itself, with "
-            "training.batch_size. Pass the loader's Dataset, and its collate_fn as collate."
+            f"{source} is a DataLoader, but each client makes its own batches. Pass the loader's "
+            f"Dataset, with {_arguments_of(data)}."
         )
     if by_client := _by_client(data):
         if "train" in by_client:
             raise UserError(
                 f"{source} is a dict of {', '.join(by_client)}. Choose one, as in data['train']."
             )
-        parts = {name: part_of(own, f"{source}[{name!r}]") for name, own in by_client.items()}
+        parts = {
+            name: _part_of(own, f"{source}[{name!r}]", label) for name, own in by_client.items()
+        }
         return _joined(parts, source)
-    if type(data) is TensorDataset and len(data.tensors) == 2:
-        data = data.tensors
-    if isinstance(data, tuple | list) and len(data) == 2:
+    if type(data) is TensorDataset and len(data.tensors) == 2 and label not in (0, -2):
+        return Part(Examples(*map(_array, data.tensors)), is_of_tensors=True)
+    if _is_pair(data):
         return Part(Examples(mapped(_array, data[0]), mapped(_array, data[1])))
-    if isinstance(data, IterableDataset) or not _is_dataset(data):
+    if isinstance(data, IterableDataset) or not (_is_dataset(data) or isinstance(data, list)):
         kind = "nothing" if data is None else f"a {type(data).__name__}"
         raise UserError(
             f"{source} is {kind}, but must be a pair (x, y), a Dataset with __len__ and "
-            "__getitem__, or a dict with one of these for each client"
+            "__getitem__, a list of items, or a dict with one of these for each client"
         )
-    if _is_of_hugging_face(data) and data.format["type"] is None:
-        data = data.with_format("torch")
-    return Part(Examples(np.arange(len(data)), _labels_of(data)), items=data)
+    labels = labels_of_items(with_tensors(data), label)
+    return Part(Examples(np.arange(len(data)), labels), items=data)
+
+
+def with_tensors(items: Any) -> Any:
+    """Returns the same object, unless it is or joins data sets of Hugging Face without a format.
+    Their items have lists and pictures, which PyTorch's default ``collate`` cannot stack.
+    """
+    from torch.utils.data import ConcatDataset
+
+    if type(items) is ConcatDataset:
+        parts = [*map(with_tensors, items.datasets)]
+        is_same = all(new is old for new, old in zip(parts, items.datasets, strict=True))
+        return items if is_same else ConcatDataset(parts)
+    has_no_format = is_of_hugging_face(items) and items.format["type"] is None
+    return items.with_format("torch") if has_no_format else items
 
 
 def clients_of(data: Any) -> tuple[str, ...]:
@@ -89,16 +111,27 @@ def owners_as_in(train: Part, test: Part) -> NDArray[Any] | None:
     return np.take(numbers, test.owners)
 
 
-def target_key(item: Mapping[str, Any]) -> str | None:
-    """Returns the key of the target in an item or a batch that is a dict, or None."""
-    return next((key for key in _TARGET_KEYS if key in item), None)
+def _arguments_of(loader: Any) -> str:
+    """Returns the arguments with which Fluffle does what a ``DataLoader`` does."""
+    from torch.utils.data import RandomSampler, SequentialSampler, default_collate
+
+    if loader.batch_size is None:
+        return "training.batch_size. A batch_sampler cannot be used, but sampler= sets the order"
+    is_plain = type(loader.sampler) in (RandomSampler, SequentialSampler)
+    arguments = {
+        f"batch_size={loader.batch_size} for the run": True,
+        "collate=loader.collate_fn": loader.collate_fn is not default_collate,
+        "sampler=loader.sampler": not is_plain,
+        "drop_last=True": loader.drop_last,
+    }
+    return " and ".join(text for text, is_needed in arguments.items() if is_needed)
 
 
 def _by_client(data: Any) -> dict[str, Any]:
     """Returns each client's data by its name, or {} if the data are not divided among clients."""
     if isinstance(data, Mapping) and not any(hasattr(own, "dtype") for own in data.values()):
         return {str(name): own for name, own in data.items()}
-    if isinstance(data, list | tuple) and all(map(_is_dataset, data)):
+    if isinstance(data, list | tuple) and all(map(_has_items, data)):
         return {str(number): own for number, own in enumerate(data)}
     return {}
 
@@ -110,14 +143,39 @@ def _is_dataset(data: Any) -> bool:
     return hasattr(data, "__len__") and hasattr(data, "__getitem__")
 
 
-def _is_of_hugging_face(data: Any) -> bool:
-    return hasattr(data, "column_names") and hasattr(data, "with_format")
+def _has_items(data: Any) -> bool:
+    """Returns whether this is a data set, and not one item with parts by name, such as a graph."""
+    from torch.utils.data import Dataset
+
+    if not _is_dataset(data):
+        return False
+    if isinstance(data, Dataset) or is_of_hugging_face(data) or not len(data):
+        return True
+    try:
+        data[0]
+    except (LookupError, TypeError, AttributeError):
+        return False
+    return True
+
+
+def _is_pair(data: Any) -> bool:
+    """Returns whether this is (x, y), and not a list that has two items."""
+    if not (isinstance(data, tuple | list) and len(data) == 2):
+        return False
+    first, second = data
+    is_array = hasattr(first, "shape") or isinstance(first, list)
+    if isinstance(data, tuple) or is_array or type(first) is not type(second):
+        return True
+    if not isinstance(first, Mapping | tuple):
+        return False
+    lengths = {tuple(getattr(one, "shape", ()))[:1] for one in (*leaves(first), *leaves(second))}
+    return len(lengths) == 1 and () not in lengths
 
 
 def _is_empty(data: Any) -> bool:
-    if isinstance(data, tuple | list) and len(data) == 2:
+    if _is_pair(data):
         return count_of(data[1]) == 0
-    return _is_dataset(data) and len(data) == 0
+    return (_is_dataset(data) or isinstance(data, list)) and len(data) == 0
 
 
 def _array(values: Leaf) -> Leaf:
@@ -152,7 +210,7 @@ def _joined(parts: Mapping[str, Part], source: str) -> Part:
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
     joined = Part(Examples(**examples), owners=owners, clients=tuple(parts))
     if not datasets:
-        return joined
+        return replace(joined, is_of_tensors=all(one.is_of_tensors for one in parts.values()))
     positions = Examples(np.arange(len(owners)), joined.examples.y)
     return replace(joined, examples=positions, items=ConcatDataset(datasets))
 
@@ -177,48 +235,3 @@ def _like(first: Examples, own: Examples, source: str) -> Nested:
     UserError if they have other columns.
     """
     return mapped(partial(reordered, source=source), own._asdict(), first._asdict())
-
-
-def _labels_of(data: Any) -> NDArray[Any]:
-    """Returns the label of each item, shape (items,). If an item's target is not one number, the
-    result has the shape (items, 0).
-    """
-    count = len(data)
-    if not count or _label_of(data[0]) is None:
-        return np.zeros((count, 0), np.int64)
-    listed = _listed_labels(data)
-    if listed is not None and listed.shape == (count,):
-        places: list[int] = np.linspace(0, count - 1, min(count, _COMPARED), dtype=int).tolist()
-        if all(_label_of(data[place]) == listed[place] for place in places):
-            return listed
-    labels = [_label_of(data[place]) for place in range(count)]
-    return np.zeros((count, 0), np.int64) if None in labels else np.array(labels)
-
-
-def _label_of(item: Any) -> float | None:
-    """Returns an item's target if it is one number."""
-    target: Any = None
-    if isinstance(item, Mapping) and (key := target_key(item)):
-        target = item[key]
-    elif isinstance(item, Sequence) and len(item) > 1:
-        target = item[-1]
-    if hasattr(target, "shape") and np.prod(np.shape(target)) == 1:
-        target = target.item()
-    return target if isinstance(target, int | float) else None
-
-
-def _listed_labels(data: Any) -> NDArray[Any] | None:
-    """Returns the labels that a data set seems to know without reading its items, or None."""
-    if _is_of_hugging_face(data):
-        key = target_key(dict.fromkeys(data.column_names))
-        return None if key is None else np.asarray(data.with_format("numpy")[key][:])
-    if hasattr(data, "indices") and hasattr(data, "dataset"):  # a Subset
-        of_all = _listed_labels(data.dataset)
-        if of_all is None or len(of_all) != len(data.dataset):
-            return None
-        return np.take(of_all, np.asarray(data.indices, int), axis=0)
-    for name in ("targets", "labels"):  # as in torchvision
-        listed = getattr(data, name, None)
-        if isinstance(listed, list) or hasattr(listed, "dtype"):
-            return np.asarray(_array(listed))
-    return None

@@ -16,11 +16,14 @@ def is_module(given: object) -> bool:
     return hasattr(given, "state_dict") and not inspect.isclass(given)
 
 
-def described(model: Any, loss: Any, precision: str | None) -> str:
+def described(model: Any, loss: Any, precision: str | None, loading: dict[str, Any]) -> str:
     """Describes what the text of the task's functions does not show, so that a run that continues
     notices another layer or loss.
     """
     texts = [f"mixed_precision: {precision}"]
+    for name, value in loading.items():
+        if value is not None and value is not False:
+            texts.append(f"{name}: {value if isinstance(value, int | str) else type(value)}")
     kinds = [model] if inspect.isclass(model) else []
     for module in filter(is_module, (model, loss)):
         texts.append(repr(module))

@@ -11,8 +11,9 @@ import inspect
 import sys
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +27,7 @@ from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
 from fluffle.worker.tasks.torch.description import described, is_module
+from fluffle.worker.tasks.torch.labels import Place
 from fluffle.worker.torch_internals import has_hooks
 
 if TYPE_CHECKING:
@@ -36,13 +38,26 @@ Measure = Callable[[Any, Any], Tensor]
 Precision = Literal["bfloat16", "float16"]
 
 
+@dataclass(frozen=True)
+class Loading:
+    """What a task says about its items and its batches. ``torch_task`` explains the fields."""
+
+    label: Place | None = None
+    sampler: Any = None
+    drop_last: bool = False
+
+
 class TorchTask(Task):
     """A PyTorch model and the examples of every client. Fluffle writes the training loop, so all
     keys of ``[training]``, all algorithms and ``[weights]`` apply.
 
     ``dataset()``, ``test()`` and ``validation()`` return a pair (x, y) of arrays or tensors, a
-    ``torch.utils.data.Dataset``, a data set of Hugging Face, or ``ClientData``. They may also
-    return a dict with one of these for each client, for ``partition.kind = "natural"``.
+    ``torch.utils.data.Dataset``, a list of items, a data set of Hugging Face, or ``ClientData``.
+    They may also return a dict with one of these for each client, for ``partition.kind =
+    "natural"``.
+
+    ``label``, ``sampler`` and ``drop_last`` of ``torch_task`` are arguments of the class:
+    ``class Scans(TorchTask, label="mask")``.
     """
 
     #: ``loss(outputs, y)``, such as ``nn.MSELoss()``. None: the cross-entropy of logits.
@@ -52,6 +67,19 @@ class TorchTask(Task):
     metrics: Mapping[str, Measure] | None = None  # type: ignore[assignment]
     #: The dtype in which ``torch.autocast`` computes. With float16, the loss is scaled.
     mixed_precision: Precision | None = None
+    _fluffle_loading: ClassVar[Loading] = Loading()
+
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        """These are no attributes, because a task may use names such as ``label`` for itself."""
+        own = {name: arguments.pop(name) for name in vars(Loading()) if name in arguments}
+        super().__init_subclass__(**arguments)
+        if not isinstance(own.get("label"), int | str | None):
+            raise UserError(
+                "label must be a position in an item, such as 1, or the name of a key or an "
+                "attribute"
+            )
+        if own:
+            cls._fluffle_loading = replace(cls._fluffle_loading, **own)
 
     @classmethod
     def of(cls, table: TaskTable, partition: PartitionTable, seed: int) -> Self:
@@ -120,7 +148,8 @@ class TorchTask(Task):
     def _returned(self, part: str) -> Any:
         with seeded(self.seed):
             if part not in self._parts:
-                self._parts[part] = part_of(getattr(self, part)(), f"{part}()")
+                label = loading_of(self).label
+                self._parts[part] = part_of(getattr(self, part)(), f"{part}()", label)
         if self.partition.noise and part == "dataset" and self._parts[part].items is not None:
             raise UserError(
                 "partition.noise changes arrays, but dataset() is a Dataset. Remove "
@@ -146,6 +175,16 @@ def has_step(task: TorchTask) -> bool:
     return type(task).step is not TorchTask.step
 
 
+def has_collate(task: TorchTask) -> bool:
+    """Returns whether the task makes its batches in its own ``collate``."""
+    return getattr(task.collate, "__func__", None) is not TorchTask.collate
+
+
+def loading_of(task: TorchTask) -> Loading:
+    """Returns the arguments of the task's class."""
+    return task._fluffle_loading
+
+
 def part_read(task: TorchTask, part: str) -> Part:
     """Returns what the method with this name has returned. The method is called only once."""
     if part not in task._parts:
@@ -166,17 +205,24 @@ def torch_task(
     collate: Callable[[list[Any]], Any] | None = None,
     owners: Sequence[Any] | NDArray[Any] | None = None,
     mixed_precision: Precision | None = None,
+    label: int | str | None = None,
+    sampler: Any = None,
+    drop_last: bool = False,
 ) -> type[TorchTask]:
     """Makes a task for ``fl.run(task=…)`` from a PyTorch model and its data.
 
     model: an ``nn.Module``, or a function or class that makes one. Version 0 has the weights of the
         given module, which training never changes. If the model is made anew, the run's seed
         determines the weights of version 0.
-    train: the examples of all clients: a pair (x, y) of arrays or tensors, a ``Dataset``, a data
-        set of Hugging Face, or ``ClientData``. If it is a dict with one of these for each client,
-        they become the clients of the run, unless ``partition`` or ``clients`` is set.
+    train: the examples of all clients: a pair (x, y) of arrays or tensors, a ``Dataset``, a list of
+        items, a data set of Hugging Face, or ``ClientData``. If it is a dict with one of these for
+        each client, they become the clients of the run, unless ``partition`` or ``clients`` is set.
     test: other examples, which no client has.
     owners: the owner of each training example, for ``partition="natural"``.
+    label: where items and batches have their label: a position, a key or an attribute.
+    sampler: a ``Sampler`` of all training examples, or a function that makes one from ``train``.
+        Each client follows the draws of its own examples.
+    drop_last: whether an epoch leaves out a last batch that is smaller than the others.
     loss, metrics, step, augment, preprocess, collate, mixed_precision: as in ``TorchTask``.
     Raises: UserError for a model of another framework.
     """
@@ -195,6 +241,7 @@ def torch_task(
     def made(self: TorchTask) -> nn.Module:
         return _copy_of(model) if is_module(model) else model()
 
+    loading = {"label": label, "sampler": sampler, "drop_last": drop_last}
     functions = {
         "loss": loss,
         "step": step,
@@ -203,6 +250,7 @@ def torch_task(
         "collate": collate,
         # The run stores the text of functions as its code.
         "make_model": model if inspect.isfunction(model) else None,
+        "make_sampler": sampler if inspect.isfunction(sampler) else None,
     }
     own: dict[str, Any] = {
         # Error messages name the file of this module.
@@ -212,7 +260,7 @@ def torch_task(
         "test": lambda self: test,
         "metrics": metrics,
         "mixed_precision": mixed_precision,
-        GIVEN: described(model, loss, mixed_precision),
+        GIVEN: described(model, loss, mixed_precision, loading),
     }
     own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}
     if owners is not None:
@@ -221,7 +269,7 @@ def torch_task(
         own |= {"is_natural": False, "clients_of_data": len(names)}
     elif clients := clients_of(train):
         own |= {"is_natural": True, "clients_of_data": len(clients)}
-    return type("TorchTask", (TorchTask,), own)
+    return type("TorchTask", (TorchTask,), own, **loading)
 
 
 def _copy_of(model: Any) -> nn.Module:

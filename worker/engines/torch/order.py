@@ -1,0 +1,82 @@
+"""The examples of a client's epoch, in their order: shuffled, or as the task's sampler draws."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from torch.utils.data import WeightedRandomSampler
+
+from fluffle.base.generators import seeded
+from fluffle.schemas import UserError
+from fluffle.worker.data.structure import count_of
+from fluffle.worker.tasks.by_client import Indices
+from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
+
+#: How often a sampler is started again for an epoch in which it rarely draws the client's examples.
+_PASSES = 50
+
+
+class Order:
+    """The order of one task's training examples."""
+
+    def __init__(self, task: TorchTask, batch_size: int) -> None:
+        """Raises: UserError if the sampler is none."""
+        loading = loading_of(task)
+        self._whole = batch_size if loading.drop_last else 1
+        self._sampler: Any = loading.sampler
+        if self._sampler is None:
+            return
+        part = part_read(task, "dataset")
+        self._total = count_of(part.examples.y)
+        if callable(self._sampler):
+            with seeded(task.seed):
+                self._sampler = self._sampler(part.given)
+        if not (hasattr(self._sampler, "__iter__") and hasattr(self._sampler, "__len__")):
+            raise UserError(
+                f"sampler is a {type(self._sampler).__name__}, but must be a Sampler with "
+                "__len__, or a function that makes one from the training data"
+            )
+        is_weighted = isinstance(self._sampler, WeightedRandomSampler)
+        if is_weighted and (weighted := len(self._sampler.weights)) != self._total:
+            raise UserError(
+                f"the sampler has {weighted} weights, but dataset() has {self._total} examples"
+            )
+
+    def length(self, examples: int) -> int:
+        """Returns how many examples an epoch has, for a client with this many."""
+        if self._sampler is not None:
+            examples = max(1, round(examples * len(self._sampler) / self._total))
+        return examples - examples % self._whole or examples  # a small client keeps its only batch
+
+    def epoch(self, indices: Indices, rng: np.random.Generator) -> Indices:
+        """Returns an epoch of the client with these examples. A sampler draws from the global
+        generators. Raises: UserError.
+        """
+        length = self.length(len(indices))
+        if self._sampler is None:
+            return rng.permutation(indices)[:length]
+        own = indices[:0]
+        for _ in range(_PASSES):
+            drawn = self.drawn()
+            own = np.concatenate([own, drawn[np.isin(drawn, indices)]])
+            if len(own) >= length:
+                break
+        if not len(own):
+            raise UserError("the sampler draws none of this client's examples")
+        return np.resize(own, length)
+
+    def drawn(self) -> Indices:
+        """Returns one pass of the sampler, if there is one. Raises: UserError."""
+        if self._sampler is None:
+            return np.zeros(0, np.int32)
+        places = [*self._sampler]
+        if any(isinstance(place, list | tuple) for place in places[:1]):
+            raise UserError("sampler yields batches, but must yield one position at a time")
+        drawn = np.array(places, np.int32)
+        if len(wrong := drawn[(drawn < 0) | (drawn >= self._total)]):
+            raise UserError(
+                f"the sampler draws the position {wrong[0]}, but dataset() has {self._total} "
+                "examples"
+            )
+        return drawn

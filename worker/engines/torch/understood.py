@@ -1,0 +1,118 @@
+"""Says before a run how Fluffle has understood a task's items, and what it does to its batches."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from fluffle.base.errors import printable
+from fluffle.base.generators import seeded
+from fluffle.schemas import UserError
+from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.data.partitions import BY_LABEL
+from fluffle.worker.engines.torch.batches import Way
+from fluffle.worker.engines.torch.ways import has_training_step
+from fluffle.worker.tasks.torch.labels import label_place, named_place
+from fluffle.worker.tasks.torch.task import TorchTask, has_step, loading_of, part_read
+
+_log = logging.getLogger(__name__)
+
+
+def check_label(task: TorchTask) -> None:
+    """Raises: UserError if the items lack the named label, or if the partition would sort the
+    examples by something that is no label.
+    """
+    label = loading_of(task).label
+    item = _first_item(task)
+    if label is not None:
+        is_second = item is None and label in (1, -1)
+        if not is_second and named_place(item, label) is None:
+            raise UserError(f"label = {label!r}, but an example of dataset() {_parts_of(item)}")
+    elif _is_last_of_several(item) and has_step(task) and _sorts_by_label(task):
+        labels = part_read(task, "dataset").examples.y
+        if labels.ndim == 1 and labels.dtype.kind == "i" and len(np.unique(labels)) == len(labels):
+            raise UserError(
+                f"partition.kind = '{task.partition.kind}' sorts examples by label, but the last "
+                "part of an item differs in all examples, like an index. Name the label's "
+                "position, as in label=1."
+            )
+
+
+def tell_of_label(task: TorchTask) -> None:
+    """Name the part that is taken as the label, unless the user has named it or items are pairs."""
+    item = _first_item(task)
+    place = label_place(item, None)
+    if loading_of(task).label is not None or place is None:
+        return
+    if isinstance(item, Mapping):
+        _log.info("dataset(): the label is %r. To name another key, set label=.", place)
+    elif _is_last_of_several(item):
+        # Without a step, the loss has taken this part as its target.
+        is_doubtful = has_step(task) and (_sorts_by_label(task) or bool(task.metrics))
+        (log.warning if is_doubtful else _log.info)(
+            "dataset(): an item has %d parts, and the last one is taken as its label. To name the "
+            "label's position, set label=, which counts from 0.",
+            len(item),
+        )
+
+
+def tell_of_way(task: TorchTask, model: nn.Module, ways: Sequence[Way]) -> None:
+    """Name each difference from the batches of a ``DataLoader``."""
+    if dropped := sorted({name for way in ways for name in way.dropped}):
+        names = printable(", ".join(map(str, dropped)), 200)
+        _log.info("These columns are left out, because the model does not take them: %s", names)
+    if any(way.converts for way in ways):
+        log.warning(
+            "step() fails with the dtypes of the data. So inputs get the model's dtype, and "
+            "targets int64 or float32, as in release 0.3.0. Convert the data, as in x.float()."
+        )
+    if any(way.formats for way in ways):
+        log.warning(
+            "collate() fails with the items of the data set. So it gets them as tensors, as in "
+            "release 0.3.0. Pass data.with_format('torch')."
+        )
+    if any(way.skips_collate for way in ways):
+        log.warning("collate() fails with the items of the TensorDataset, so these do not use it.")
+    if not has_training_step(model) or has_step(task):
+        return
+    if all(way.uses_training_step for way in ways):
+        _log.info(
+            "The model's training_step computes the loss, also in evaluations. [training] sets "
+            "the optimizer; configure_optimizers and the other hooks of Lightning are not called."
+        )
+    elif task.loss is None:
+        log.warning(
+            "the model's training_step fails on a trial batch, so the loss is the cross-entropy "
+            "of the model's outputs. To use another loss, compute it in step(model, batch)."
+        )
+    else:
+        log.warning("the model's training_step is not used, because the task has a loss.")
+
+
+def _first_item(task: TorchTask) -> Any:
+    """Returns None if the examples are arrays."""
+    items = part_read(task, "dataset").items
+    with seeded(task.seed):
+        return None if items is None else items[0]
+
+
+def _is_last_of_several(item: Any) -> bool:
+    return isinstance(item, list | tuple) and len(item) > 2
+
+
+def _sorts_by_label(task: TorchTask) -> bool:
+    return task.clients > 1 and task.partition.kind in BY_LABEL
+
+
+def _parts_of(item: Any) -> str:
+    if item is None:
+        return "is a pair (x, y)"
+    if isinstance(item, Mapping):
+        return f"has the keys {printable(', '.join(map(str, item)), 200)}"
+    if isinstance(item, list | tuple):
+        return f"has the positions 0 to {len(item) - 1}"
+    return f"is a {type(item).__name__} without this attribute"
