@@ -25,6 +25,7 @@ from fluffle.schemas.table import (
     MayChange,
     NoEffect,
     NonNegative,
+    PlanTable,
     Positive,
     Table,
     idle_keys,
@@ -64,8 +65,10 @@ class ExperimentTable(Table):
     max_minutes: Annotated[Positive | None, MayChange()] = None
 
 
-class EvaluationTable(Table):
+class EvaluationTable(PlanTable):
     """When and how versions are evaluated."""
+
+    newer = ("examples_at_once",)
 
     #: Evaluate after this many counted updates. 0: never.
     every_updates: Annotated[int, MayChange()] = Field(10, ge=0, le=2**53)

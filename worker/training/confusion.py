@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,47 +24,39 @@ MAX_CLASSES = 100
 
 
 def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
-    """Returns the result of ``counted`` for a Keras model. None if its batch size is fixed."""
-    if batch_of(model) is not None:
-        return None
-    return counted(plan, partial(_outputs, model, load_task(plan)))
-
-
-def counted(
-    plan: Plan,
-    outputs_of: Callable[[NDArray[np.int32]], Nested],
-    batch: int = EVALUATION_BATCH,
-    ignored: int = -1,
-) -> NDArray[np.int64] | None:
-    """Returns how often each class was predicted for the test examples of each true class, shape
-    (classes, classes). Rows are true classes, and columns are predicted classes. Returns None if
-    the task is not a classification with one class for each example, or if it has too many classes.
-
-    outputs_of: returns the model's outputs for at most ``batch`` test examples. ignored: a label
-    that the loss leaves out. Like negative labels, it is not counted.
+    """Returns the result of ``counted`` for the test examples. Returns None if the task is not a
+    classification with one class for each example, or if the model's batch size is fixed.
     """
     task = load_task(plan)
-    indices = test_indices(plan, task)
     true = labels_of(examples_of(task, "test").y)
-    if true is None or true.dtype.kind not in "iu":
+    if batch_of(model) is not None or true is None or true.dtype.kind not in "iu":
         return None
-    true = true[indices].astype(np.int64)
-    has_class = (true >= 0) & (true != ignored)
-    indices = indices[has_class]
-    true = true[has_class]
-    if not len(indices):
-        return None
-    first = outputs_of(indices[:1])
+    indices = test_indices(plan, task)
+    first = _outputs(model, task, indices[:1])
     shape: tuple[int, ...] = getattr(first, "shape", ())  # a list of outputs has no shape
     if len(shape) != 2 or not 2 <= shape[1] <= MAX_CLASSES:
         return None
-    counts = np.zeros((shape[1], shape[1]), np.int64)
-    if true.max(initial=0) >= shape[1]:
+    starts = range(0, len(indices), EVALUATION_BATCH)
+    parts = [indices[start : start + EVALUATION_BATCH] for start in starts]
+    outputs = np.concatenate([np.asarray(_outputs(model, task, part)) for part in parts])
+    return counted(true[indices], np.argmax(outputs, axis=1), shape[1])
+
+
+def counted(
+    true: NDArray[Any], predicted: NDArray[Any], classes: int, ignored: int = -1
+) -> NDArray[np.int64] | None:
+    """Returns how often each class was predicted for the examples of each true class, shape
+    (classes, classes). Rows are true classes, and columns are predicted classes. Returns None if
+    the labels are not of these classes, or if there are too many classes.
+
+    ignored: a label that the loss leaves out. Like negative labels, it is not counted.
+    """
+    true = true.astype(np.int64)
+    has_class = (true >= 0) & (true != ignored)
+    if not (has_class.any() and true[has_class].max() < classes <= MAX_CLASSES):
         return None
-    starts = range(0, len(indices), batch)
-    parts = [indices[start : start + batch] for start in starts]
-    predicted = np.concatenate([np.asarray(outputs_of(part)) for part in parts])
-    np.add.at(counts, (true, np.argmax(predicted, axis=1)), 1)
+    counts = np.zeros((classes, classes), np.int64)
+    np.add.at(counts, (true[has_class], predicted[has_class]), 1)
     return counts
 
 

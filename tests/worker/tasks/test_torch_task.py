@@ -84,9 +84,9 @@ def test_every_form_of_the_same_data_gives_the_same_turn(form: str) -> None:
 
 def test_a_list_of_labels_saves_reading_every_item() -> None:
     items = Items(targets=Y.tolist())
-    task = trainer_of(fl.torch_task(cnn, items, TEST)).task
+    task = trainer_of(fl.torch_task(cnn, items, TEST), batch_size=3).task
     assert examples_of(task, "dataset").y.tolist() == Y.tolist()
-    assert items.reads < len(X)
+    assert items.reads < len(X) / 2
 
 
 def test_a_random_split_is_the_same_in_every_process() -> None:

@@ -15,6 +15,7 @@ from torch import nn
 from fluffle.base.errors import describe
 from fluffle.base.generators import seeded
 from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.worker.aliases import Nested
 from fluffle.worker.checks.data_warnings import doubt_without_model
 from fluffle.worker.checks.labels import check_arrays
 from fluffle.worker.checks.metrics import check_metrics
@@ -246,7 +247,7 @@ def _check_unchanged(
                 )
 
 
-def _check_outputs(trainer: TorchTrainer, part: str, outputs: object, batch: TorchBatch) -> None:
+def _check_outputs(trainer: TorchTrainer, part: str, outputs: Nested, batch: TorchBatch) -> None:
     """Check that the model has an output for each class. On a GPU, a wrong label would end the
     process. Raises: UserError.
     """

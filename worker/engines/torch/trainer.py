@@ -16,6 +16,7 @@ from fluffle.base.generators import seeded
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import Array, group, misfit, spec
 from fluffle.worker.aliases import Gradient
+from fluffle.worker.data.structure import labels_of
 from fluffle.worker.engines.torch.batches import Batches, TorchBatch, Way
 from fluffle.worker.engines.torch.findings import findings_of
 from fluffle.worker.engines.torch.frozen import keeping_frozen
@@ -265,17 +266,10 @@ class TorchTrainer(ModelTrainer):
     def _measure(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
         use_one_core()
         batches = self.prepared(part, training=False)
-        whole = self.batch_size(training=False)
         means = Means()
 
         def measure() -> None:
-            for size, batch in batches.of(indices, whole):
-                try:
-                    loss = self.loss_of(batch)
-                except RuntimeError:
-                    if not (loading_of(self.task).drop_last and size < whole < len(indices)):
-                        raise
-                    return  # the model takes only whole batches
+            for size, batch, loss in self._evaluating(batches, indices):
                 means.add(self.objective.measured(batch, size, loss))
 
         with seeded(self.plan.seed), torch.no_grad():
@@ -284,23 +278,40 @@ class TorchTrainer(ModelTrainer):
             trying(self.task, measure)
         return means.values()
 
+    def _evaluating(
+        self, batches: Batches, indices: Indices
+    ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
+        """Yields each batch of an evaluation, with its size and its loss."""
+        whole = self.batch_size(training=False)
+        for size, batch in batches.of(indices, whole):
+            try:
+                loss = self.loss_of(batch)
+            except RuntimeError:
+                if not (loading_of(self.task).drop_last and size < whole < len(indices)):
+                    raise
+                return  # the model takes only whole batches
+            yield size, batch, loss
+
     def confusion(self, weights: Tensors) -> NDArray[np.int64] | None:
-        """Returns the confusion matrix of a version, as ``confusion.counted`` does."""
-        with on_one_core():
+        """Returns the confusion matrix of a version, as ``confusion.confusion`` does."""
+        true, predicted = [], []
+        with on_one_core(), seeded(self.plan.seed), torch.no_grad():
             batches = self.prepared("test", training=False)
-        if not self.objective.has_classes:
-            return None
-
-        def outputs_of(indices: Indices) -> Array | None:
-            with seeded(self.plan.seed):
-                self.loss_of(batches.take(indices))
-            outputs = self.objective.outputs
-            return array_of(outputs) if isinstance(outputs, torch.Tensor) else None
-
-        with on_one_core(), torch.no_grad():
+            if not self.objective.has_classes:
+                return None
             self._load(self._checked(self._whole_of(weights)), training=False)
-            size = self.batch_size(training=False)
-            return counted(self.plan, outputs_of, size, self.objective.ignored)
+            # The labels are those of the batch, because a collate may sort its items.
+            for _, batch, _ in self._evaluating(batches, self._test_indices):
+                outputs = self.objective.outputs
+                if not (isinstance(batch.y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
+                    return None
+                labels = labels_of(array_of(batch.y))
+                if labels is None or outputs.ndim != 2 or len(labels) != len(outputs):
+                    return None
+                true.append(labels)
+                predicted.append(array_of(outputs.argmax(1)))
+        pairs = np.concatenate(true), np.concatenate(predicted)
+        return counted(*pairs, outputs.shape[1], self.objective.ignored)
 
 
 def _on_device(array: Array) -> torch.Tensor:
