@@ -132,6 +132,8 @@ class Cluster:
             try:
                 node.start_as(scripts) if scripts else node.start()
             except BaseException as error:
+                # The folder is deleted before anybody can read the log there.
+                error.add_note((node.folder / "log" / "console.log").read_text()[-3000:])
                 failures.append(error)
 
         threads = [threading.Thread(target=begin, args=(node,)) for node in self.nodes]

@@ -15,7 +15,7 @@ from fluffle.broker.admin.node import find_server
 #: As of scripts/test-brokers: a folder with ``provide.sh VERSION`` and ``with-rabbitmq``.
 PROVIDER = Path(
     os.environ.get("FLUFFLE_RABBITMQ_PROVIDER", Path(__file__).parents[3] / "../shared/rabbitmq")
-)
+).resolve()  # the nodes start in their own folders
 #: Where ``with-rabbitmq`` puts them.
 _IN_PLACE = Path("/usr/lib/rabbitmq/bin")
 
