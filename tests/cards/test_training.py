@@ -174,3 +174,73 @@ def test_cudnn_may_still_choose_its_fastest_kernels(monkeypatch: pytest.MonkeyPa
     torch.backends.cudnn.benchmark = False
     for_other_processes.apply()
     assert torch.backends.cudnn.benchmark
+
+
+CLASS_WEIGHTS = torch.tensor([1.0, 2.0, 3.0, 4.0])
+WEIGHTED = nn.CrossEntropyLoss(CLASS_WEIGHTS)
+
+
+class Centred(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.arange(6.0))
+
+    def forward(self, x: Any) -> Any:
+        return x - self.mean
+
+
+def lazy() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.LazyLinear(4))
+
+
+def test_a_step_may_call_its_loss_and_modules_are_moved_for_a_lazy_model() -> None:
+    class Task(fl.torch_task(lazy, DATA, DATA, preprocess=Centred(), augment=Centred())):
+        loss = WEIGHTED
+
+        def step(self, model: Any, batch: Any) -> Any:
+            return self.loss(model(batch[0]), batch[1])
+
+    trainer = trainer_of(Task, batch_size=8, epochs=1, optimizer="sgd", learning_rate=0.05)
+    centred = nn.Sequential(Centred(), Centred())
+    assert_equals_a_loop_on_the_cpu(trainer, lambda model, x, y: WEIGHTED(model(centred(x)), y))
+    torch.manual_seed(trainer.plan.seed)
+    assert torch.equal(
+        TORCH.model(trainer.plan, trainer.initial())[1].weight, nn.Linear(36, 4).weight
+    )
+
+
+def test_the_tensors_of_a_partial_and_of_a_metric_are_moved() -> None:
+    loss = partial(nn.functional.cross_entropy, weight=CLASS_WEIGHTS)
+    trainer = trainer_for(linear, loss=loss, metrics={"weighted": WEIGHTED})
+    assert_equals_a_loop_on_the_cpu(trainer, lambda model, x, y: loss(model(x), y))
+    assert trainer.evaluate(trainer.initial())[0]["weighted"] > 0
+    assert WEIGHTED.weight.is_cpu
+
+
+def test_a_lazy_model_may_have_a_constant_on_the_card() -> None:
+    mean = torch.arange(6.0, device=device())
+    trainer = trainer_for(lazy, preprocess=lambda x: x - mean)
+    assert_equals_a_loop_on_the_cpu(trainer, lambda m, x, y: plain_loss(m, x - mean.cpu(), y))
+
+
+def test_an_error_of_a_metric_names_it_and_the_remedy() -> None:
+    def hits(outputs: Any, y: Any) -> Any:
+        return (outputs.argmax(1) == y.clone().copy_(with_numpy(y))).float().mean()
+
+    with pytest.raises(fl.UserError, match=r"the metric hits.*tensor\.cpu\(\)"):
+        trainer_for(linear, metrics={"hits": hits})
+
+
+def test_a_loss_of_probabilities_works_with_mixed_precision() -> None:
+    model = nn.Sequential(nn.Flatten(), nn.Linear(36, 1), nn.Sigmoid())
+    data = DATA[0], (DATA[1] == 0).float()
+    trainer = trainer_for(model, data, loss=nn.BCELoss(), mixed_precision="float16")
+    trained = trainer.train(trainer.initial(), JOB).tensors
+    assert trainer.evaluate(trained)[0]["loss"] < trainer.evaluate(trainer.initial())[0]["loss"]
+
+
+@pytest.mark.parametrize("data", [DATA, pytest.param([*zip(*DATA, strict=True)], marks=only_cuda)])
+def test_the_waits_of_a_turn_do_not_grow_with_its_steps(data: Any) -> None:
+    trainer = trainer_for(cnn, data, {"proximal_mu": 0.1})
+    waits_of(trainer, 1)
+    assert waits_of(trainer, 3) == waits_of(trainer, 1)

@@ -148,7 +148,10 @@ class Engine(ABC):
         """Write a model to a file that ends in ``suffix``. Raises: UserError, OSError."""
 
     def confusion(self, model: Any, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
-        """Returns the confusion matrix of a model that has these weights, or None."""
+        """Returns the confusion matrix of these weights, or None.
+
+        model: the Keras model that has them. Other engines get None.
+        """
         return None
 
     def architecture(self, plan: Plan) -> str | None:

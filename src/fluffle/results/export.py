@@ -256,6 +256,8 @@ def _write_version(engine: Engine, plan: Plan, path: Path, weights: Weights) -> 
     """Write a model's file with the task that this process has trained."""
     model = engine.model_for_folder(plan, weights.tensors)
     engine.save(model, plan, path)
+    if not engine.uses_keras:
+        model = None  # the engine's trainer builds its own, and two may not fit into memory
     if weights.version == weights.last:
         _write_counts(engine.confusion(model, plan, weights.tensors), weights)
 

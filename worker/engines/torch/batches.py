@@ -17,6 +17,7 @@ from fluffle.base.sizes import MIB
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
 from fluffle.worker.data.structure import count_of, leaves, mapped
+from fluffle.worker.engines.torch.copies import sent
 from fluffle.worker.engines.torch.tensors import tensor_of
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.task import examples_of
@@ -187,10 +188,10 @@ class Batches:
 
     def _unchanged(self, tensor: torch.Tensor) -> torch.Tensor:
         lacks_dtype = self._device.type == "mps" and tensor.dtype == torch.float64
-        return tensor.to(self._device, torch.float32 if lacks_dtype else None)
+        return sent(tensor, self._device, torch.float32 if lacks_dtype else None)
 
     def _input(self, tensor: torch.Tensor) -> torch.Tensor:
-        return tensor.to(self._device, self._dtype if tensor.is_floating_point() else None)
+        return sent(tensor, self._device, self._dtype if tensor.is_floating_point() else None)
 
     def _target(self, tensor: torch.Tensor) -> torch.Tensor:
         """PyTorch's losses take classes only as int64, and numbers as float32 or float64."""
@@ -200,7 +201,7 @@ class Batches:
             dtype = torch.bool  # it may be a mask, which as integers would select other rows
         else:
             dtype = torch.int64
-        return tensor.to(self._device, dtype)
+        return sent(tensor, self._device, dtype)
 
 
 def _pieces(indices: Indices, size: int) -> Iterator[Indices]:

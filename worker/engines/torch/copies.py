@@ -18,16 +18,33 @@ from fluffle.worker.engines.torch.tensors import array_of, tensor_of, view_of
 _TOGETHER_BYTES = 16 * MIB
 
 
-def arrays_of(tensors: Sequence[torch.Tensor]) -> list[NDArray[Any]]:
-    """Returns a copy of each tensor's values."""
-    arrays = {i: array_of(tensor) for i, tensor in enumerate(tensors) if tensor.is_cpu}
+def sent(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype | None) -> torch.Tensor:
+    """Like ``tensor.to``, but the host does not wait for a CUDA card, and so can make the next
+    batch during a step. On MPS, PyTorch does not promise that this is safe.
+    """
+    # A subclass, such as a picture of torchvision, must stay one.
+    is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided
+    if device.type != "cuda" or not tensor.is_cpu or not is_plain or tensor.is_nested:
+        return tensor.to(device, dtype)
+    # The card reads later, so it gets a copy that nobody changes. PyTorch keeps it until then.
+    pinned = torch.empty_like(tensor, dtype=dtype, pin_memory=True).copy_(tensor)
+    return pinned.to(device, non_blocking=True)
+
+
+def on_host(tensors: Sequence[torch.Tensor]) -> Iterator[tuple[int, torch.Tensor]]:
+    """Yields each tensor's position, and its values on the CPU, which may share their memory."""
+    yield from ((i, tensor) for i, tensor in enumerate(tensors) if tensor.is_cpu)
     for bundle in _bundles(tensors):
         flat = [tensors[i].detach().flatten() for i in bundle]
         joined = flat[0] if len(flat) == 1 else torch.cat(flat)
         pieces = joined.cpu().split([len(one) for one in flat])
         for i, piece in zip(bundle, pieces, strict=True):
-            # A view would keep the memory of the whole bundle.
-            arrays[i] = array_of(piece.view(tensors[i].shape))
+            yield i, piece.view(tensors[i].shape)
+
+
+def arrays_of(tensors: Sequence[torch.Tensor]) -> list[NDArray[Any]]:
+    """Returns a copy of each tensor's values."""
+    arrays = {i: array_of(tensor) for i, tensor in on_host(tensors)}
     return [arrays[i] for i in range(len(tensors))]
 
 
@@ -45,6 +62,17 @@ def assign(tensors: Sequence[torch.Tensor], arrays: Sequence[NDArray[Any]]) -> N
         pieces = joined.split([arrays[i].size for i in bundle])
         for i, piece in zip(bundle, pieces, strict=True):
             tensors[i].detach().copy_(piece.view(arrays[i].shape))
+
+
+def tensors_on(device: torch.device, arrays: Sequence[NDArray[Any]]) -> list[torch.Tensor]:
+    """Returns the arrays as tensors on this device. On the CPU, they may share their memory."""
+    if device.type == "mps":  # it lacks float64
+        arrays = [one.astype(np.float32) if one.dtype == np.float64 else one for one in arrays]
+    tensors = [tensor_of(array) for array in arrays]
+    if device.type != "cpu":
+        tensors = [torch.empty_like(tensor, device=device) for tensor in tensors]
+        assign(tensors, arrays)
+    return tensors
 
 
 def _bundles(tensors: Sequence[torch.Tensor]) -> Iterator[list[int]]:

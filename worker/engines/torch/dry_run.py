@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from itertools import chain
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 import numpy as np
 import torch
@@ -26,11 +27,13 @@ from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.earlier_form import warnings_of
 from fluffle.worker.engines.torch.findings import trial_indices
 from fluffle.worker.engines.torch.frozen import changed_frozen, keeping_frozen
+from fluffle.worker.engines.torch.memory import note_training
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.understood import check_label, tell_of_label, tell_of_way
 from fluffle.worker.engines.torch.unused_loss import watching_loss
 from fluffle.worker.engines.torch.weights import new_model
+from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask, has_collate, part_read
 
@@ -46,20 +49,18 @@ _tried: WeakSet[Task] = WeakSet()
 
 def check(plan: Plan, experiment: Experiment) -> None:
     """Check that PyTorch can train the task as the experiment says. Raises: UserError."""
-    trainer = TorchTrainer(plan)
-    _try_out(trainer, ("dataset", "test"), experiment)
+    _try_out(plan, ("dataset", "test"), experiment)
 
 
-def try_once(trainer: TorchTrainer) -> None:
+def try_once(plan: Plan) -> None:
     """Try the training examples, unless this process has tried the task. Raises: UserError."""
-    if trainer.task not in _tried:
-        _try_out(TorchTrainer(trainer.plan), ("dataset",), None)
+    if load_task(plan) not in _tried:
+        _try_out(plan, ("dataset",), None)
 
 
-def _try_out(trainer: TorchTrainer, parts: Sequence[str], experiment: Experiment | None) -> None:
-    """The trainer cannot be used afterwards."""
+def _try_out(plan: Plan, parts: Sequence[str], experiment: Experiment | None) -> None:
+    trainer = _with_new_model(plan)
     task = trainer.task
-    _check_is_new(trainer)
     has_test = "test" in parts
     # A sweep warns only once. Workers do not repeat what was said before the run.
     warns = log.isEnabledFor(logging.WARNING) and (has_test or not task.clients)
@@ -88,16 +89,25 @@ def _try_out(trainer: TorchTrainer, parts: Sequence[str], experiment: Experiment
     _tried.add(task)
 
 
-def _check_is_new(trainer: TorchTrainer) -> None:
-    """Raises: UserError if two models of the task have a tensor in common."""
-    other = new_model(trainer.task, trainer.plan.seed)
-    others = {id(tensor) for tensor in chain(other.parameters(), other.buffers())}
+def _with_new_model(plan: Plan) -> TorchTrainer:
+    """Returns a trainer. Raises: UserError if two models of the task have a tensor in common."""
+    task = load_task(plan)
+    assert isinstance(task, TorchTask)
+    model = new_model(task, plan.seed)
+    # What only this model has is freed, so the process never holds two models.
+    parts = chain(model.parameters(), model.buffers(), model.modules())
+    earlier = WeakValueDictionary({id(part): part for part in parts})
+    del model, parts
+    trainer = TorchTrainer(plan)
+    layers = dict(trainer.model.named_modules(remove_duplicate=False))
     for key, tensor in trainer.model.state_dict(keep_vars=True).items():
-        if id(tensor) in others:
+        # On a card, a layer has new buffers.
+        if id(tensor) in earlier or id(layers.get(key.rpartition(".")[0])) in earlier:
             raise UserError(
                 f"model() returns the same weight {key} at each call, so one training would change "
                 "the start of another. Make the layers in model(), or use copy.deepcopy."
             )
+    return trainer
 
 
 def _refuse_own_collate(task: TorchTask) -> None:
@@ -126,7 +136,7 @@ def _warn_of_own_generator(trainer: TorchTrainer) -> bool:
         log.warning(
             "the training examples, their sampler or their augmentation use a random generator of "
             "their own, so this run cannot be repeated exactly. Use the global generators, such "
-            "as torch.rand."
+            "as torch.rand_like."
         )
     return repeats
 
@@ -167,7 +177,7 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
     is_training = part == "dataset"
     batches = trainer.prepared(part, is_training)
     indices = trial_indices(trainer, part, is_training)
-    before = {key: one.detach().clone() for key, one in trainer.model.named_parameters()}
+    before = {key: _checksum(one) for key, one in trainer.model.named_parameters()}
     with seeded(trainer.plan.seed), torch.set_grad_enabled(is_training):
         trainer.weights.set_mode(is_training)
         flags = _flags_of(trainer.model)
@@ -198,6 +208,7 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
                     "the loss does not depend on a trainable weight. Do not call detach(), item() "
                     "or argmax() between the model and the loss."
                 )
+            note_training(trainer.weights.parameters)
             loss.backward()
             if all(parameter.grad is None for parameter in trainer.model.parameters()):
                 raise UserError(
@@ -215,6 +226,11 @@ def _advice(batch: TorchBatch) -> str:
     return ""
 
 
+def _checksum(parameter: torch.Tensor) -> int:
+    """A copy of each parameter would double the memory of a frozen model."""
+    return zlib.crc32(view_of(parameter).ravel().view(np.uint8).data)
+
+
 def _flags_of(model: nn.Module) -> dict[tuple[str, str], object]:
     """Returns the plain attributes that are truth values or numbers, by layer and name."""
     return {
@@ -226,15 +242,15 @@ def _flags_of(model: nn.Module) -> dict[tuple[str, str], object]:
 
 
 def _check_unchanged(
-    model: nn.Module, before: dict[str, torch.Tensor], flags: dict[tuple[str, str], object]
+    model: nn.Module, before: dict[str, int], flags: dict[tuple[str, str], object]
 ) -> None:
     """Raises: UserError if a batch has changed a parameter in a way that a run cannot keep.
 
-    before, flags: the parameters and the result of ``_flags_of``, both from before the batch.
+    before, flags: the parameters' checksums and ``_flags_of``, both from before the batch.
     """
     raised = [place for place, value in _flags_of(model).items() if value != flags.get(place)]
     for key, parameter in model.named_parameters():
-        if torch.equal(parameter, before[key]):
+        if _checksum(parameter) == before[key]:
             continue
         if not parameter.requires_grad:
             raise changed_frozen(key)

@@ -88,11 +88,10 @@ class TorchEngine(Engine):
         return trial
 
     def make_tried_trainer(self, plan: Plan) -> TorchTrainer:
-        trainer = self.make_trainer(plan)
-        from fluffle.worker.engines.torch import dry_run
-
-        _trying(trainer.task, lambda: dry_run.try_once(trainer))
-        return trainer
+        with IMPORTING:
+            from fluffle.worker.engines.torch import dry_run
+        _trying(load_task(plan), lambda: dry_run.try_once(plan))
+        return self.make_trainer(plan)
 
     def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> nn.Module:
         """Returns the task's model with the weights of a version, on the CPU, in evaluation mode.
@@ -109,7 +108,7 @@ class TorchEngine(Engine):
 
         save(model, path)
 
-    def confusion(self, model: nn.Module, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
+    def confusion(self, model: None, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
         return self.make_trainer(plan).confusion(weights)
 
     def initial(self, plan: Plan, path: Path) -> InitialWeights:

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple, SupportsFloat
 
+import torch
+
 from fluffle.schemas import UserError
+from fluffle.worker.engines.torch.copies import on_host
 
 
 class Mean(NamedTuple):
@@ -31,13 +34,22 @@ class Means:
         one number.
         """
         found = {}
-        for name, batches in self._batches.items():
+        for name, on_device in self._batches.items():
+            batches = _on_host(on_device)
             # The mean of a batch without targets is NaN.
             counted = [(one.value, weight) for one in batches if (weight := float(one.weight))]
             if counted:
                 total = sum(_number(name, value) * weight for value, weight in counted)
                 found[name] = total / sum(weight for _, weight in counted)
         return found
+
+
+def _on_host(batches: list[Mean]) -> list[Mean]:
+    numbers = [number for batch in batches for number in batch]
+    places = [i for i, one in enumerate(numbers) if isinstance(one, torch.Tensor)]
+    for i, tensor in on_host([numbers[place] for place in places]):
+        numbers[places[i]] = tensor
+    return [*map(Mean, numbers[::2], numbers[1::2])]
 
 
 def _number(name: str, value: SupportsFloat) -> float:

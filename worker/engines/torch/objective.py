@@ -12,11 +12,13 @@ from typing import Any, NamedTuple, SupportsFloat
 import torch
 from torch import nn
 
+from fluffle.plugins.registry import blamed
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import TorchBatch, Way, as_given, given_targets
 from fluffle.worker.engines.torch.earlier_form import Caller, Compared
 from fluffle.worker.engines.torch.means import Mean
+from fluffle.worker.engines.torch.members import moved
 from fluffle.worker.engines.torch.targets import IGNORED, Targets
 from fluffle.worker.engines.torch.watching import Divisors
 from fluffle.worker.tasks.torch.task import Measure, TorchTask, has_step
@@ -29,6 +31,7 @@ _THRESHOLDS = {
     nn.BCELoss: 0.5,
     nn.functional.binary_cross_entropy: 0.5,
 }
+_OF_PROBABILITIES = (nn.BCELoss, nn.functional.binary_cross_entropy)
 _OF_CLASSES = (nn.CrossEntropyLoss, nn.functional.cross_entropy, nn.NLLLoss, nn.functional.nll_loss)
 
 
@@ -56,6 +59,7 @@ class Objective:
         self._device = device
         self._loss = _loss_of(task, device)
         self._kind = _kind_of(self._loss)
+        self._metrics = {name: moved(one, device) for name, one in (task.metrics or {}).items()}
         self._caller = Caller(task)
         #: The trainer sets these before each training and each evaluation.
         self.findings = Findings()
@@ -168,8 +172,13 @@ class Objective:
         fitted = Compared(outputs, self._fitted(batch.y, outputs))
         plain = Compared(given, given_targets(batch))
         call = self._call("the loss", self._loss, plain, fitted)
-        with self._watching() as divisors:
+        with self._watching() as divisors, self._precision_of_loss():
             return self._one_number(call(), divisors)
+
+    def _precision_of_loss(self) -> AbstractContextManager[Any]:
+        """On the CPU, autocast computes ``BCELoss`` in float32. On CUDA, it refuses this loss."""
+        is_refused = self._task.mixed_precision is not None and self._kind in _OF_PROBABILITIES
+        return torch.autocast(self._device.type, enabled=False) if is_refused else nullcontext()
 
     def _call(
         self, name: str, function: Measure, plain: Compared, fitted: Compared
@@ -211,9 +220,9 @@ class Objective:
         weight = size if targets is None else size * targets.counted().any()
         plain = Compared(self._given_outputs, given_targets(batch))
         with torch.no_grad():
-            for name, metric in self._task.metrics.items():
+            for name, metric in self._metrics.items():
                 call = self._call(f"the metric {name}", metric, plain, Compared(outputs, y))
-                means[name] = Mean(call(), weight)
+                means[name] = Mean(blamed(f"the metric {name} failed", self._task, call), weight)
         return means
 
     def _targets(self, y: Nested) -> Targets | None:

@@ -20,9 +20,13 @@ class Targets(NamedTuple):
     y: torch.Tensor
     ignored: int
 
+    @property
+    def _is_for_numpy(self) -> bool:
+        return self.y.ndim == 1 and bool(self.y.is_cpu)
+
     def number(self) -> torch.Tensor | _Number:
         """Returns how many targets count."""
-        return _Number(self) if self.y.ndim == 1 else self.counted().sum()
+        return _Number(self) if self._is_for_numpy else self.counted().sum()
 
     def counted(self) -> torch.Tensor:
         """Returns whether each target counts."""
@@ -38,7 +42,7 @@ class Targets(NamedTuple):
     def accuracy(self, predicted: torch.Tensor) -> Mean:
         """Returns the share of the counted targets that were predicted."""
         right = predicted == self.y
-        if self.y.ndim == 1:
+        if self._is_for_numpy:
             return Mean(_Hits(self, right), _Number(self))
         counted = self.counted()
         number = counted.sum()
@@ -46,7 +50,7 @@ class Targets(NamedTuple):
 
 
 # With one target for each example, the tensors are small enough to keep until the values are read.
-# Then NumPy counts several times as fast as PyTorch.
+# Then NumPy counts several times as fast as PyTorch. On a card, each read would be a copy.
 
 
 class _Number(NamedTuple):

@@ -18,14 +18,17 @@ from fluffle.schemas.tensors import Array, group, misfit, spec
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.data.structure import labels_of
 from fluffle.worker.engines.torch.batches import Batches, TorchBatch, Way
+from fluffle.worker.engines.torch.copies import arrays_of, tensors_on
 from fluffle.worker.engines.torch.findings import findings_of
 from fluffle.worker.engines.torch.frozen import keeping_frozen
 from fluffle.worker.engines.torch.means import Means
+from fluffle.worker.engines.torch.members import move_members
 from fluffle.worker.engines.torch.objective import Objective, single_values_allowed
 from fluffle.worker.engines.torch.optimizers import LocalOptimizer
 from fluffle.worker.engines.torch.order import Order
 from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
-from fluffle.worker.engines.torch.tensors import array_of, tensor_of
+from fluffle.worker.engines.torch.remedies import naming_remedies
+from fluffle.worker.engines.torch.tensors import array_of
 from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.registry import trying
@@ -53,6 +56,7 @@ class TorchTrainer(ModelTrainer):
         _check_algorithm(plan, self._algorithm)
         self.model = new_model(self.task, plan.seed)
         self.weights = Weights(self.model, plan.weights, device())
+        move_members(self.task, device())
         self.objective = Objective(self.task, self.model, device())
         self._travel = self.weights.travel
         self._parameters = self.weights.parameters
@@ -71,6 +75,7 @@ class TorchTrainer(ModelTrainer):
         """Returns the weights of version 0, which depend only on the plan's seed."""
         return self.weights.travel.initial()
 
+    @naming_remedies()
     def train(self, base: Tensors, job: Job, stop: Stop = None) -> TrainingResult:
         """As ``LocalTrainer.train``. ``stop`` is called before each batch.
 
@@ -212,7 +217,7 @@ class TorchTrainer(ModelTrainer):
 
         def tensors_of(name: str | None) -> list[torch.Tensor]:
             if name not in tensors:
-                tensors[name] = [_on_device(np.asarray(array)) for array in arrays[name]]
+                tensors[name] = tensors_on(device(), [*map(np.asarray, arrays[name])])
             return tensors[name]
 
         return Context(
@@ -244,7 +249,7 @@ class TorchTrainer(ModelTrainer):
             for parameter in self._parameters:
                 parameter.grad = torch.zeros_like(parameter)
             trying(self.task, add_gradients)
-        return [array_of(parameter.grad) for parameter in self._parameters]
+        return arrays_of([parameter.grad for parameter in self._parameters])
 
     def loss_of(self, batch: TorchBatch) -> torch.Tensor:
         """Returns the task's loss of a batch, with the model as it is now."""
@@ -263,6 +268,7 @@ class TorchTrainer(ModelTrainer):
         self.weights.set_mode(training)
         self._evaluated = None if training else whole
 
+    @naming_remedies()
     def _measure(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
         use_one_core()
         batches = self.prepared(part, training=False)
@@ -292,6 +298,7 @@ class TorchTrainer(ModelTrainer):
                 return  # the model takes only whole batches
             yield size, batch, loss
 
+    @naming_remedies()
     def confusion(self, weights: Tensors) -> NDArray[np.int64] | None:
         """Returns the confusion matrix of a version, as ``confusion.confusion`` does."""
         true, predicted = [], []
@@ -312,12 +319,6 @@ class TorchTrainer(ModelTrainer):
                 predicted.append(array_of(outputs.argmax(1)))
         pairs = np.concatenate(true), np.concatenate(predicted)
         return counted(*pairs, outputs.shape[1], self.objective.ignored)
-
-
-def _on_device(array: Array) -> torch.Tensor:
-    tensor = tensor_of(array)
-    has_no_float64 = device().type == "mps" and tensor.dtype == torch.float64
-    return tensor.to(device(), torch.float32 if has_no_float64 else None)
 
 
 def _check_algorithm(plan: Plan, algorithm: Algorithm) -> None:

@@ -10,6 +10,7 @@ the layers' plain attributes.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain, product
@@ -23,11 +24,13 @@ from fluffle.base.generators import seeded
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import DTYPES, is_bounded, spec
+from fluffle.worker.engines.torch import process
 from fluffle.worker.engines.torch.batches import Batches, Way
 from fluffle.worker.engines.torch.copies import arrays_of, assign
+from fluffle.worker.engines.torch.members import move_members
 from fluffle.worker.engines.torch.memory import free_unused, note_model
 from fluffle.worker.engines.torch.objective import Findings, Objective
-from fluffle.worker.engines.torch.process import on_one_core
+from fluffle.worker.engines.torch.remedies import remedy_for
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.ways import first_working, ways_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
@@ -41,7 +44,7 @@ _CPU = torch.device("cpu")
 def new_model(task: TorchTask, seed: int) -> nn.Module:
     """Returns a new model on the CPU, with the initial weights of this seed. Raises: UserError."""
     free_unused()
-    with on_one_core(), seeded(seed):
+    with process.on_one_core(), seeded(seed):
         model = task.model()
         if not isinstance(model, nn.Module):
             kind = "nothing" if model is None else f"a {type(model).__name__}"
@@ -49,21 +52,36 @@ def new_model(task: TorchTask, seed: int) -> nn.Module:
         _move(model, _CPU)
         is_lazy = any(map(nn.parameter.is_lazy, chain(model.parameters(), model.buffers())))
     if is_lazy:
-        _call_once(task, model, seed)
+        _make_lazy_weights(task, model, seed)
     note_model(model)
     return model
 
 
-def _call_once(task: TorchTask, model: nn.Module, seed: int) -> None:
-    """Make the weights of lazy layers, which learn their shapes from the first batch."""
+def _make_lazy_weights(task: TorchTask, model: nn.Module, seed: int) -> None:
+    """Lazy layers learn their shapes from the first batch. The CPU draws their weights, so that
+    they are the same on all machines, unless the task's code has tensors of its own on the card.
+    """
+    try:
+        _call_once(task, model, seed, _CPU)
+    except Exception as error:
+        if remedy_for(error) is None:
+            raise
+        _move(model, process.device())
+        _call_once(task, model, seed, process.device())
+        _move(model, _CPU)
+
+
+def _call_once(task: TorchTask, model: nn.Module, seed: int, device: torch.device) -> None:
+    here = copy.copy(task)  # another trainer may use the task on a card
+    move_members(here, device)
 
     def call(choice: tuple[int, Way]) -> None:
         size, way = choice
-        batches = Batches(task, "dataset", _CPU, model, way)
+        batches = Batches(task, "dataset", device, model, way)
         with seeded(seed):
             batch = batches.take(np.arange(size, dtype=np.int32) % len(batches))
-        with on_one_core(), seeded(seed), torch.no_grad():
-            objective = Objective(task, model.eval(), _CPU)
+        with process.on_one_core(), seeded(seed), torch.no_grad():
+            objective = Objective(here, model.eval(), device)
             objective.findings = Findings(way)
             objective.predict(batch)
 

@@ -1,0 +1,76 @@
+"""A card holds a frozen model once, and says what to do if its memory is too small."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import standin
+import torch
+from torch import nn
+
+import fluffle as fl
+from fluffle.config.sources import resolve
+from fluffle.schemas import Plan
+from fluffle.worker.engines.registry import TORCH, make_slot_trainer
+from fluffle.worker.engines.room import room_for_processes
+from fluffle.worker.training.interface import Job
+from tests.worker.engines.torch_tasks import trainer_of
+
+WIDTH = 1024
+LAYERS = 10
+MODEL_BYTES = LAYERS * WIDTH * WIDTH * 4
+TRAIN, TEST = ((torch.randn(8, WIDTH), torch.arange(8) % 2) for _ in range(2))
+
+
+def model() -> nn.Module:
+    base = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
+    return nn.Sequential(base.requires_grad_(False), nn.Linear(WIDTH, 2))
+
+
+@pytest.fixture
+def held() -> Iterator[int]:
+    """The bytes that earlier tests have left on the card, which has room for 1.3 more models."""
+    gc.collect()
+    standin.limit_memory(standin.held() + int(1.3 * MODEL_BYTES))
+    yield standin.held()
+    standin.limit_memory(0)
+
+
+def test_a_run_needs_one_model_from_its_check_to_its_files(held: int, tmp_path: Path) -> None:
+    run = fl.run(
+        task=fl.torch_task(model, TRAIN, TEST), clients=2, versions=1, mode="cohort", batch_size=4,
+        optimizer="sgd", validation=0.0, clock="virtual", slots=1, out=tmp_path, progress=False,
+    )  # fmt: skip
+    assert run.summary["status"] == "finished"
+    assert (tmp_path / "model.safetensors").stat().st_size > MODEL_BYTES
+    assert [*tmp_path.rglob("*confusion*")]
+
+
+def test_a_slot_that_tries_its_task_needs_one_model(held: int) -> None:
+    settings = {"task": fl.torch_task(model, TRAIN, TEST), "clients": 2, "validation": 0.0}
+    trainer = make_slot_trainer(Plan.of(resolve({}, settings).experiment, "delta"))
+    assert trainer.train(trainer.initial(), Job("0", 1)).examples == 4
+
+
+def test_too_little_memory_in_a_training_names_the_remedy(held: int) -> None:
+    trainer = trainer_of(fl.torch_task(model, TRAIN, TEST))
+    standin.limit_memory(1)
+    with pytest.raises(fl.UserError, match=r"out of memory.*batch_size, use --slots 1"):
+        trainer.train(trainer.initial(), Job("0", 1))
+
+
+def test_the_processes_follow_the_memory_of_the_card(
+    held: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not torch.cuda.is_available():
+        pytest.skip("only for CUDA")
+    trainer_of(fl.torch_task(model, TRAIN, TEST))
+    assert TORCH.trainings_on_a_card() > 2
+    assert standin.held() - held < MODEL_BYTES / 10
+    # CUDA's own memory would fit twice, but not with two models.
+    monkeypatch.setattr(torch.cuda.get_device_properties(), "total_memory", 2**30 + MODEL_BYTES)
+    assert TORCH.trainings_on_a_card() == 1
+    assert room_for_processes(TORCH) <= 1

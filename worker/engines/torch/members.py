@@ -1,0 +1,45 @@
+"""Moves the tensors of a task's own functions to the device, such as a loss's class weights."""
+
+from __future__ import annotations
+
+import copy
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import nn
+
+from fluffle.worker.tasks.torch.task import TorchTask
+
+
+def move_members(task: TorchTask, device: torch.device) -> None:
+    """Give this task moved copies, so that ``self.loss`` also works in its ``step``. The user's
+    objects stay where they are.
+    """
+    for name in ("loss", "augment", "preprocess"):
+        member = getattr(task, name)
+        if (there := moved(member, device)) is not member:
+            setattr(task, name, there)
+
+
+def moved(value: Any, device: torch.device) -> Any:
+    """Returns a copy of a tensor, a module or a ``partial`` whose tensors are on the device.
+    Returns the value itself if it has nothing to move.
+    """
+    if isinstance(value, torch.Tensor):
+        return value.to(device)
+    if isinstance(value, nn.Module):
+        tensors = chain(value.parameters(), value.buffers())
+        if all(tensor.device.type == device.type for tensor in tensors):
+            return value
+        return copy.deepcopy(value).to(device)
+    if not isinstance(value, partial):
+        return value
+    function, *arguments = (moved(one, device) for one in (value.func, *value.args))
+    keywords = {key: moved(one, device) for key, one in value.keywords.items()}
+    before = (value.func, *value.args, *value.keywords.values())
+    after = (function, *arguments, *keywords.values())
+    if all(old is new for old, new in zip(before, after, strict=True)):
+        return value
+    return partial(function, *arguments, **keywords)
