@@ -46,7 +46,7 @@ pytest = variables=$$(scripts/provide-rabbitmq) && env $$variables TMPDIR=$$(scr
 WITH_THOROUGH := -m 'not (compose or cluster or nightly)'
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-thorough test-extras test-cards test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle lint fuzz fuzz-live format \
+.PHONY: help run test test-thorough test-extras test-cards test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle oracle-torch lint fuzz fuzz-live format \
   bench bench-peers broker docs wheel images sbom lock clean
 
 help: ## List all commands
@@ -96,6 +96,10 @@ chaos: $(DEV) ## Simulate runs with random faults (N=100000), or repeat one (SEE
 oracle: $(DEV) ## Compare training with Keras's fit for random settings (N=2000 ENGINE=jax), or repeat one (SEED=17)
 	@$(BIN)/python -m tests.worker.oracle.explore --engine $(ENGINE) \
 	  $(if $(SEED),--seed $(SEED),--count $(or $(N),200)) $(ARGS)
+
+oracle-torch: $(EXTRAS)/installed.stamp ## Compare random PyTorch programs with a plain loop (N=2000), or repeat one (SEED=17)
+	@$(EXTRAS)/bin/python -m tests.worker.oracle.plain_loop \
+	  $(if $(SEED),--first $(SEED) --count 1,--count $(or $(N),500)) $(ARGS)
 
 chaos-processes: $(DEV) ## Kill, pause and disconnect real processes on RabbitMQ (FAULTS=100 SEED=7)
 	@environment=$$(scripts/provide-rabbitmq) && env $$environment FLUFFLE_CHAOS_FAULTS=$(FAULTS) \

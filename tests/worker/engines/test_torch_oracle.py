@@ -1,0 +1,15 @@
+"""Random PyTorch programs equal a plain loop. ``make oracle-torch`` tries many more."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("torch")
+
+from tests.worker.oracle.plain_loop import compare
+from tests.worker.oracle.programs import draw
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_a_program_equals_its_plain_loop_or_is_refused_by_its_cause(seed: int) -> None:
+    compare(draw(seed))

@@ -1,0 +1,111 @@
+"""Holds random PyTorch programs against a plain loop: ``make oracle-torch N=2000``, or ``SEED=17``.
+
+A turn must give the loop's weights, and its functions must get what they get in the loop. An
+evaluation must give the figures of one batch of all test examples. Exit code 1 if one does not.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import sys
+import warnings
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import fluffle as fl
+from fluffle.worker.engines.registry import TORCH
+from fluffle.worker.engines.torch.earlier_form import warnings_of
+from fluffle.worker.training.interface import Job
+from tests.worker.engines.torch_tasks import trainer_of
+from tests.worker.oracle.programs import TEST, TRAIN, Program, draw
+
+JOB = Job("0", 1)
+RATE, EPOCHS = 0.02, 2
+
+
+def compare(program: Program) -> None:
+    """Raises: AssertionError, or an error of Fluffle."""
+    task = fl.torch_task(**program.arguments)
+    keys = {"clients": 1, "optimizer": "sgd", "learning_rate": RATE, "epochs": EPOCHS}
+    keys["batch_size"] = program.choices["batch_size"]
+    if program.cause:
+        with pytest.raises(fl.UserError, match=program.cause):
+            trainer_of(task, **keys)
+        return
+    trainer = trainer_of(task, **keys)
+    program.got.clear()
+    tensors = trainer.train(trainer.initial(), JOB).tensors
+    got = {name: program.got.pop(name) for name in [*program.got]}
+    model = _plain_turn(program, trainer.plan.seed)
+    ours = TORCH.model(trainer.plan, tensors)
+    torch.testing.assert_close(ours.state_dict(), model.state_dict(), rtol=1e-4, atol=1e-5)
+    for name, expected in program.got.items():
+        assert got[name] == expected, f"{name} got {got[name][0]} instead of {expected[0]}"
+    metrics, _ = trainer.evaluate(tensors)
+    expected = _of_all_examples(program, ours)
+    assert metrics == pytest.approx(expected, rel=1e-4, abs=1e-6), f"{metrics} != {expected}"
+    assert warnings_of(trainer.task) == []
+
+
+def _plain_turn(program: Program, seed: int) -> Any:
+    """Trains as PyTorch's tutorial does, with the turn's random numbers."""
+    arguments = program.arguments
+    model = copy.deepcopy(arguments["model"])
+    optimizer = torch.optim.SGD(model.parameters(), RATE)
+    rng = JOB.streams(seed).generator("order")
+    torch.manual_seed(int(rng.integers(2**63)))
+    size = program.choices["batch_size"]
+    for epoch in range(EPOCHS):
+        order = [*(arguments.get("sampler") or rng.permutation(TRAIN))]
+        loader = DataLoader(
+            program.train,
+            size,
+            sampler=order,
+            collate_fn=arguments["collate"],
+            drop_last=arguments["drop_last"] and len(order) >= size,
+            generator=torch.Generator(),  # otherwise it draws a seed for its workers
+        )
+        for batch in loader:
+            optimizer.zero_grad()
+            loss, outputs, y = program.compute(model, batch)
+            loss.backward()
+            optimizer.step()
+            if epoch == EPOCHS - 1 and program.choices["metrics"] == "function":
+                arguments["metrics"]["own"](outputs, y)
+    return model
+
+
+def _of_all_examples(program: Program, model: Any) -> dict[str, float]:
+    (batch,) = DataLoader(program.test, TEST, collate_fn=program.arguments["collate"])
+    with torch.no_grad():
+        loss, outputs, y = program.compute(model, batch)
+    metrics = {name: float(metric(outputs, y)) for name, metric in program.expected.items()}
+    return {"loss": float(loss) / (TEST if program.sums else 1), **metrics}
+
+
+def main() -> int:
+    """Print the programs that differ, and their number."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--first", type=int, default=0)
+    parser.add_argument("--count", type=int, default=500)
+    told = parser.parse_args()
+    warnings.simplefilter("ignore")
+    different = 0
+    for seed in range(told.first, told.first + told.count):
+        program = draw(seed)
+        try:
+            compare(program)
+        except (Exception, pytest.fail.Exception) as error:
+            different += 1
+            print(f"{seed}: {type(error).__name__}: {error}"[:500], flush=True)
+            print(f"    {program.choices}")
+    print(f"{different} of {told.count} programs differ")
+    return int(different > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
