@@ -361,6 +361,8 @@ def _draw_metrics(program: Program, problem: Problem, choose: Any) -> None:
     if choices["problem"] == "classes":
         program.expected = {"accuracy": _right}
     elif ignored is not None and not has_step:
-        program.expected = {"accuracy": lambda o, y: (o.argmax(1) == y)[y != ignored].float().mean()}
+        program.expected = {
+            "accuracy": lambda o, y: (o.argmax(1) == y)[y != ignored].float().mean()
+        }
     elif choices["loss"] == "BCEWithLogitsLoss" and not has_step:
         program.expected = {"accuracy": _right_sign}

@@ -273,7 +273,7 @@ class Objective:
         if self.takes_classes and y.shape == outputs.shape:  # probabilities of classes
             y = y.argmax(1)
         # A step's outputs for a sequence may have any layout, and may be shifted.
-        if y.is_floating_point() or (self.has_step and outputs.ndim != 2):
+        if self.has_step and outputs.ndim != 2:
             return None
         if outputs.ndim < 2 or y.shape != outputs.shape[:1] + outputs.shape[2:]:
             return None

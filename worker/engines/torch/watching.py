@@ -21,10 +21,12 @@ _KEEP_MEANS = _DIVISIONS | {
 _KEEP_LABELS = {
     *("getitem", "view", "view_as", "reshape", "flatten", "squeeze", "unsqueeze", "contiguous"),
     *("long", "to", "type", "cpu", "cuda", "clone", "detach", "get", "masked_select"),
+    *("clamp", "clamp_min", "masked_fill"),  # as before a mask leaves out the ignored ones
 }
 #: These functions take labels as positions.
 _TAKE_POSITIONS = _LOSSES_OF_CLASSES | {
-    *("multi_margin_loss", "one_hot", "gather", "take_along_dim", "scatter", "getitem", "setitem")
+    *("multi_margin_loss", "one_hot", "gather", "take_along_dim", "scatter", "getitem", "setitem"),
+    "eq",  # as in y[:, None] == torch.arange(classes)
 }
 
 
@@ -109,7 +111,7 @@ class LabelUses(_Watcher):
         if name in _KEEP_LABELS and any(tensors[0] is labels for labels in self._labels):
             self._labels.append(result)
         elif name in _TAKE_POSITIONS:
-            scores = result if name == "one_hot" else tensors[0]
+            scores = result if name in ("one_hot", "eq") else tensors[0]
             self.widths |= {*scores.shape[1:2], *scores.shape[1:][-1:]}
             self.ignored = options.get("ignore_index", self.ignored)
 

@@ -1,0 +1,272 @@
+"""What the random programs of ``test_torch_oracle.py`` lack: code that depends on release 0.3.0,
+models that take only some batches, and what Fluffle says about a task.
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+from torch.nn import functional as F  # noqa: E402
+from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler  # noqa: E402
+
+import fluffle as fl  # noqa: E402
+from fluffle.worker.engines.registry import TORCH  # noqa: E402
+from fluffle.worker.training.interface import Job  # noqa: E402
+from tests.worker.engines.torch_tasks import pictures, trainer_of  # noqa: E402
+
+X, Y = DATA = pictures(40)
+INDEXED = [*zip(X, Y, range(40), strict=True)]
+
+
+def flat(outputs: int = 4) -> Any:
+    return nn.Sequential(nn.Flatten(), nn.Linear(36, outputs))
+
+
+def turn(task: type, **settings: Any) -> tuple[Any, dict[str, float]]:
+    """Returns the model after one turn, and its evaluation."""
+    trainer = trainer_of(task, **{"optimizer": "sgd", "batch_size": 8} | settings)
+    tensors = trainer.train(trainer.initial(), Job("0", 1)).tensors
+    return TORCH.model(trainer.plan, tensors), trainer.evaluate(tensors)[0]
+
+
+def assert_same(first: tuple[Any, Any], second: tuple[Any, Any]) -> None:
+    torch.testing.assert_close([*first[0].parameters()], [*second[0].parameters()])
+    assert first[1] == pytest.approx(second[1])
+
+
+def with_loss(model: Any, batch: Any) -> Any:
+    outputs = model(batch[0])
+    return F.cross_entropy(outputs, batch[1]), outputs
+
+
+@pytest.mark.parametrize(
+    ("loss", "why"),
+    [
+        (lambda o, y: (o - y).square().mean(), "compares each example"),
+        (lambda o, y: F.mse_loss(o, y), "compares each example"),
+        (lambda o, y: (o - y.view_as(o)).abs().mean() - (o * y).mean(), "compares each example"),
+        (lambda o, y: F.binary_cross_entropy_with_logits(o, y), "fails"),
+        (lambda o, y: F.huber_loss(o, y.view_as(o)), "fails"),
+    ],
+)
+def test_a_loss_that_needs_reshaped_targets_keeps_its_result(loss, why, said) -> None:
+    def result(y: Any) -> Any:
+        return turn(fl.torch_task(lambda: flat(1), (X, y), (X, y), loss=loss))
+
+    expected = result((Y % 2)[:, None].float())
+    assert not any("0.3.0" in line for line in said)
+    assert_same(result(Y % 2), expected)
+    assert any(line.startswith(f"the loss {why}") for line in said)
+
+
+def test_a_metric_in_numpy_that_needs_reshaped_targets_keeps_its_result(said) -> None:
+    data = X, Y % 2
+    metrics = {"right": lambda o, y: np.mean((o.numpy() > 0) == y.numpy())}
+    task = fl.torch_task(lambda: flat(1), data, data, loss=nn.MSELoss(), metrics=metrics)
+    model, found = turn(task)
+    assert found["right"] == pytest.approx(((model(X)[:, 0] > 0) == data[1]).float().mean().item())
+    assert any(line.startswith("the metric right compares") for line in said)
+
+
+def test_a_loss_may_compare_all_pairs_on_purpose(said) -> None:
+    def ranking(outputs: Any, y: Any) -> Any:
+        return ((outputs.T - outputs + 1).relu() * (y[:, None] > y)).mean()
+
+    model, found = turn(fl.torch_task(lambda: flat(1), DATA, DATA, loss=ranking), batch_size=40)
+    assert found == pytest.approx({"loss": ranking(model(X), Y).item()})
+    assert not any("0.3.0" in line for line in said)
+
+
+def test_a_step_that_needs_converted_dtypes_keeps_its_result(said) -> None:
+    data = X.double().numpy(), Y.int().numpy()
+    assert_same(
+        turn(fl.torch_task(flat, data, data, step=with_loss)), turn(fl.torch_task(flat, DATA, DATA))
+    )
+    assert any("step() fails with the dtypes" in line for line in said)
+
+
+@pytest.mark.parametrize("needs_tensors", [False, True])
+def test_a_collate_gets_the_items_of_hugging_face_as_they_are(needs_tensors, said) -> None:
+    datasets = pytest.importorskip("datasets")
+    data = datasets.Dataset.from_dict({"image": X.tolist(), "label": Y.tolist()})
+
+    def collate(items: list[Any]) -> Any:
+        images = [item["image"] for item in items]
+        assert isinstance(images[0], torch.Tensor if needs_tensors else list)
+        x = torch.stack([*map(torch.as_tensor, images)])
+        return x, torch.tensor([item["label"] for item in items])
+
+    own = turn(fl.torch_task(flat, data, data, collate=collate))
+    assert_same(own, turn(fl.torch_task(flat, DATA, DATA)))
+    assert any("with_format" in line for line in said) == needs_tensors
+
+
+def test_the_label_of_longer_items_is_named_or_said(said) -> None:
+    def clients(train: Any, **arguments: Any) -> list[list[int]]:
+        task = fl.torch_task(flat, train, train, step=with_loss, **arguments)
+        made = trainer_of(task, partition="shards").task
+        return [made.client_indices(client).tolist() for client in "01"]
+
+    assert clients(INDEXED, label=1) == clients(DATA)
+    assert not any("last one is taken" in line for line in said)
+    clients([(x, y, i % 2) for x, y, i in INDEXED])
+    assert any("3 parts, and the last one is taken" in line for line in said)
+    with pytest.raises(fl.UserError, match=r"like an index.*label=1"):
+        clients(INDEXED)
+    with pytest.raises(fl.UserError, match="has the positions 0 to 2"):
+        clients(INDEXED, label="class")
+
+
+def test_a_class_opts_into_a_label_and_keeps_its_own_attributes() -> None:
+    class Own(fl.torch_task(flat, INDEXED, INDEXED), label=1):
+        label = "diagnosis"
+        sampler = "mine"
+
+    assert_same(turn(Own), turn(fl.torch_task(flat, DATA, DATA)))
+
+
+def test_a_list_of_two_items_is_no_pair() -> None:
+    items = [*zip(X, Y, strict=True)]
+    task = fl.torch_task(flat, {"a": items[:2], "b": items[2:]}, items)
+    trainer = trainer_of(task, partition="natural")
+    assert trainer.train(trainer.initial(), Job("0", 1)).examples == 2
+
+
+def test_scans_of_different_sizes_train_one_at_a_time() -> None:
+    scans = [(2 * torch.eye(n)[None] - 1, torch.eye(n)[None]) for n in range(3, 9)]
+    loss = nn.BCEWithLogitsLoss()
+    task = fl.torch_task(lambda: nn.LazyConv2d(1, 1), scans, scans, loss=loss)
+    model, found = turn(task, batch_size=1)
+    assert found["loss"] == pytest.approx(np.mean([loss(model(x), y).item() for x, y in scans]))
+
+
+class Recurrent(nn.Module):
+    """Its hidden state fits only batches of 7."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.cell = nn.RNNCell(36, 4)
+
+    def forward(self, x: Any) -> Any:
+        return self.cell(x.flatten(1), x.new_zeros(7, 4))
+
+
+def test_a_fixed_hidden_state_works_with_drop_last() -> None:
+    model, found = turn(fl.torch_task(Recurrent, DATA, DATA, drop_last=True), batch_size=7)
+    outputs = torch.cat([*map(model, X[:35].split(7))])
+    assert found["loss"] == pytest.approx(F.cross_entropy(outputs, Y[:35]).item())
+
+
+@pytest.mark.parametrize(("keys", "largest"), [({}, 5), ({"examples_at_once": 30}, 30)])
+def test_no_batch_is_larger_than_a_key_says(keys, largest) -> None:
+    sizes = set()
+    task = fl.torch_task(flat, DATA, DATA, preprocess=lambda x: sizes.add(len(x)) or x)
+    trainer = trainer_of(task, batch_size=5, **keys)
+    trainer.evaluate(trainer.initial())
+    trainer.confusion(trainer.initial())
+    TORCH.trial(trainer.plan)
+    assert max(sizes) == largest
+
+
+def test_each_client_follows_the_sampler_among_its_own_examples() -> None:
+    seen = []
+
+    def step(model: Any, batch: Any) -> Any:
+        seen.extend(batch[2].tolist())
+        return with_loss(model, batch)
+
+    def sampler(items: Any) -> Any:
+        return WeightedRandomSampler([float(y == 0) for _, y, _ in items], 60)
+
+    task = fl.torch_task(flat, INDEXED, INDEXED, step=step, label=1, sampler=sampler)
+    trainer = trainer_of(task, epochs=1)
+    seen.clear()
+    trainer.train(trainer.initial(), Job("1", 1))
+    assert len(seen) == 30
+    assert all(place >= 20 and Y[place] == 0 for place in seen)
+
+
+def test_the_refusal_of_a_loader_names_all_that_it_has() -> None:
+    loader = DataLoader(TensorDataset(X, Y), 4, sampler=[0, 1], drop_last=True)
+    with pytest.raises(fl.UserError, match=r"batch_size=4 .* sampler=loader.sampler and drop_last"):
+        trainer_of(fl.torch_task(flat, loader, DATA))
+
+
+def test_a_training_step_that_fails_is_named(said) -> None:
+    class Manual(nn.Sequential):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            return self.optimizers()
+
+    turn(fl.torch_task(lambda: Manual(*flat()), DATA, DATA))
+    assert any("training_step fails on a trial batch" in line for line in said)
+    with pytest.raises(fl.UserError, match=r"training_step fails: .*optimizers"):
+        turn(fl.torch_task(lambda: Manual(*flat(1)), DATA, DATA))
+
+
+class Taught(nn.Module):
+    def __init__(self, freezes: bool, every: int = 1) -> None:
+        super().__init__()
+        self.student = flat()
+        self.teacher = copy.deepcopy(self.student).requires_grad_(not freezes)
+        self.every = every
+        self.steps = 0
+
+
+def teaching(model: Any, batch: Any) -> Any:
+    model.steps += model.training
+    if model.training and model.steps % model.every == 0:
+        pairs = zip(model.teacher.parameters(), model.student.parameters(), strict=True)
+        for slow, fast in pairs:
+            slow.data.lerp_(fast.data, 0.5)
+    return F.cross_entropy(model.student(batch[0]), batch[1])
+
+
+def test_an_averaged_teacher_travels_or_is_refused() -> None:
+    model = Taught(freezes=False)
+    trained, _ = turn(fl.torch_task(model, DATA, DATA, step=teaching))
+    assert not torch.equal(trained.teacher[1].weight, model.teacher[1].weight)
+    with pytest.raises(fl.UserError, match="changes its frozen parameter teacher"):
+        trainer_of(fl.torch_task(Taught(freezes=True), DATA, DATA, step=teaching))
+    with pytest.raises(fl.UserError, match="changes its frozen parameter teacher"):
+        turn(fl.torch_task(Taught(freezes=True, every=3), DATA, DATA, step=teaching))
+
+
+def test_a_teacher_outside_the_model_gets_a_warning(said) -> None:
+    teacher = torch.zeros(4, 36)
+
+    def step(model: Any, batch: Any) -> Any:
+        teacher.lerp_(model[1].weight.detach().cpu(), 0.5)
+        return F.mse_loss(model(batch[0]), batch[0].flatten(1) @ teacher.T.to(batch[0]))
+
+    trainer_of(fl.torch_task(flat, DATA, DATA, step=with_loss))
+    assert not any("outside the model" in line for line in said)
+    trainer_of(fl.torch_task(flat, DATA, DATA, step=step))
+    assert any("outside the model" in line for line in said)
+
+
+def test_a_step_may_return_outputs_only_in_evaluations() -> None:
+    def step(model: Any, batch: Any) -> Any:
+        return with_loss(model, batch)[0] if model.training else with_loss(model, batch)
+
+    _, found = turn(fl.torch_task(flat, DATA, DATA, step=step, metrics={"again": F.cross_entropy}))
+    assert found["again"] == pytest.approx(found["loss"])
+
+
+def test_fractions_are_no_classes() -> None:
+    with pytest.raises(fl.UserError, match="the targets have fractions"):
+        trainer_of(fl.torch_task(flat, (X, Y / 2), DATA))
+
+
+def test_the_confusion_matrix_follows_a_collate_that_sorts() -> None:
+    def matrix(**arguments: Any) -> Any:
+        trainer = trainer_of(fl.torch_task(flat, INDEXED, INDEXED, label=1, **arguments))
+        return trainer.confusion(trainer.initial()).tolist()
+
+    assert matrix(collate=lambda items: torch.utils.data.default_collate(items[::-1])) == matrix()
