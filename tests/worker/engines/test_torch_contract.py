@@ -75,6 +75,35 @@ def test_a_metric_in_numpy_that_needs_reshaped_targets_keeps_its_result(said) ->
     assert any(line.startswith("the metric right compares") for line in said)
 
 
+@pytest.mark.parametrize("has_step", [False, True])
+def test_code_that_overflows_with_labels_in_bytes_keeps_its_result(has_step, said) -> None:
+    def hinge(outputs: Any, y: Any) -> Any:
+        return (1 - outputs.view(-1) * (2 * y.view(-1) - 1)).relu().mean()
+
+    def result(y: Any) -> Any:
+        step = {"step": lambda model, batch: hinge(model(batch[0]), batch[1])}
+        code = step if has_step else {"loss": hinge}
+        return turn(fl.torch_task(lambda: flat(1), (X, y), (X, y), **code))
+
+    assert_same(result((Y % 2).byte()), result(Y % 2))
+    assert any("overflows" in line for line in said)
+
+
+def test_a_loss_of_margins_has_an_accuracy() -> None:
+    model, found = turn(fl.torch_task(flat, DATA, DATA, loss=nn.MultiMarginLoss()))
+    assert found["accuracy"] == pytest.approx((model(X).argmax(1) == Y).float().mean().item())
+
+
+def test_an_item_may_be_a_list_of_crops() -> None:
+    items = [[{"image": x, "class": y}] * 3 for x, y in zip(X, Y, strict=True)]
+
+    def collate(lists: list[Any]) -> Any:
+        return torch.utils.data.default_collate([crop for crops in lists for crop in crops])
+
+    cropped = turn(fl.torch_task(flat, items, items, collate=collate, label="class"))
+    assert_same(cropped, turn(fl.torch_task(flat, DATA, DATA)))
+
+
 def test_a_loss_may_compare_all_pairs_on_purpose(said) -> None:
     def ranking(outputs: Any, y: Any) -> Any:
         return ((outputs.T - outputs + 1).relu() * (y[:, None] > y)).mean()
@@ -89,7 +118,7 @@ def test_a_step_that_needs_converted_dtypes_keeps_its_result(said) -> None:
     assert_same(
         turn(fl.torch_task(flat, data, data, step=with_loss)), turn(fl.torch_task(flat, DATA, DATA))
     )
-    assert any("step() fails with the dtypes" in line for line in said)
+    assert any("with the dtypes of the data" in line for line in said)
 
 
 @pytest.mark.parametrize("needs_tensors", [False, True])

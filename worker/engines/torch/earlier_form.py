@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -57,14 +58,17 @@ class Caller:
         self, name: str, function: Measure, plain: Compared, earlier: Compared
     ) -> Callable[[], Any]:
         """Returns the call of a function in the form that it needs."""
-        if [*map(_kind, plain)] == [*map(_kind, earlier)]:
+        if all(map(_is_alike, plain, earlier)):
             return partial(function, *plain)
         key = (name, torch.is_grad_enabled(), *map(_kind, plain))
         is_first = key not in self._decided
         if is_first:
-            why = "compares each example with all others"
-            crosses = _crosses(function, plain, earlier)
-            self._decided[key] = _warning(name, why, plain, earlier) if crosses else ""
+            why = None
+            if _crosses(function, plain, earlier):
+                why = "compares each example with all others"
+            elif _overflows(function, plain):
+                why = "overflows"
+            self._decided[key] = _warning(name, why, plain, earlier) if why else ""
         if self._decided[key]:
             return partial(function, *earlier)
 
@@ -93,6 +97,11 @@ def _try_gradient(value: Any, outputs: Any) -> None:
         torch.autograd.grad(value.sum(), outputs, retain_graph=True, allow_unused=True)
 
 
+def _is_alike(first: Any, second: Any) -> bool:
+    has_same_shape = getattr(first, "shape", None) == getattr(second, "shape", None)
+    return first is second or (has_same_shape and _kind(first) == _kind(second))
+
+
 def _kind(value: Any) -> object:
     return (value.ndim, value.dtype) if isinstance(value, torch.Tensor) else type(value)
 
@@ -108,6 +117,24 @@ def _warning(name: str, why: str, plain: Compared, earlier: Compared) -> str:
         f"{shown(plain.y)}. So it gets {shown(earlier.outputs)} and {shown(earlier.y)}, as in "
         "release 0.3.0. Convert them in the function, as in y.view_as(outputs).float()."
     )
+
+
+def _overflows(function: Measure, plain: Compared) -> bool:
+    """Returns whether targets in bytes give a wrong value, as in ``2 * y - 1``."""
+    outputs, y = plain
+    if not (isinstance(outputs, torch.Tensor) and getattr(y, "dtype", None) == torch.uint8):
+        return False
+
+    def value(targets: torch.Tensor) -> torch.Tensor:
+        with seeded(0), torch.no_grad():
+            return torch.as_tensor(function(outputs.clone(), targets)).float()
+
+    with suppress(Exception):  # the real call shows the error
+        return not all(
+            torch.allclose(value(one.clone()), value(one.long()), equal_nan=True)
+            for one in (torch.zeros_like(y), torch.ones_like(y))
+        )
+    return False
 
 
 def _crosses(function: Measure, plain: Compared, earlier: Compared) -> bool:

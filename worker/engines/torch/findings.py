@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 #: If a batch has each example twice, a sum grows by a factor in this range, in spite of dropout.
 _DOUBLED = (1.5, 2.7)
+#: The share by which losses may differ only because of their dtypes.
+_ROUNDING = 1e-2
 
 _found: WeakKeyDictionary[TorchTask, dict[tuple[str, bool, int], Findings]] = WeakKeyDictionary()
 
@@ -60,7 +62,9 @@ class _Trial:
         self._training = training
         self._reset = reset
         self._indices = trial_indices(trainer, part, training)
+        # What the newest batch has shown about its labels.
         self._uses: LabelUses | None = None
+        self._has_bytes = False
 
     def findings(self) -> Findings:
         task = self._trainer.task
@@ -72,6 +76,8 @@ class _Trial:
         if is_known and len(ways) == 1:
             return Findings()
         way = first_working(ways, lambda way: self._run(way, self._indices))
+        if way is not None and self._overflows(way):
+            way = way._replace(converts=True)
         found = Findings(ways[0] if way is None else way)
         if way is not None and (not is_known or way.uses_training_step):
             found = self._with_divisor(self._with_classes(found))
@@ -89,6 +95,7 @@ class _Trial:
             if self._training:
                 batch = batch._replace(x=trainer.task.augment(batch.x))
             labels = given_targets(batch)
+            self._has_bytes = getattr(labels, "dtype", None) == torch.uint8
             self._uses = LabelUses(labels, batch.y) if isinstance(labels, torch.Tensor) else None
             with trainer.allowing(len(indices)), self._uses or nullcontext():
                 loss = trainer.loss_of(batch)
@@ -97,6 +104,19 @@ class _Trial:
                 trainer.model.zero_grad()
         divisor = self._objective.divisor
         return float(loss.detach()), None if divisor is None else float(divisor)
+
+    def _overflows(self, way: Way) -> bool:
+        """Returns whether targets in bytes give ``step`` a wrong value, as in ``2 * y - 1``."""
+        if not (self._objective.has_step and self._has_bytes):
+            return False
+        converted = math.nan
+        with suppress(Exception):
+            converted, _ = self._run(way._replace(converts=True), self._indices)
+        loss, _ = self._run(way, self._indices)
+        return abs(loss - converted) > _ROUNDING * abs(converted) and self._repeats(way, loss)
+
+    def _repeats(self, way: Way, loss: float) -> bool:
+        return self._run(way, self._indices)[0] == loss
 
     def _with_classes(self, found: Findings) -> Findings:
         outputs = self._objective.outputs

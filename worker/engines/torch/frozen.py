@@ -10,6 +10,9 @@ from torch import nn
 
 from fluffle.schemas import UserError
 
+#: By their number of bytes.
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
 
 def changed_frozen(key: str) -> UserError:
     """Returns the error for this parameter."""
@@ -29,10 +32,16 @@ def keeping_frozen(model: nn.Module) -> Iterator[None]:
         return
 
     def sums() -> torch.Tensor:  # a copy would double the memory of a large model
-        return torch.stack([one.sum().float() for one in frozen.values()]).nan_to_num()
+        return torch.stack([*map(_sum_of_bits, frozen.values())])
 
     before = sums()
     yield
     for key, has_changed in zip(frozen, (sums() != before).tolist(), strict=True):
         if has_changed:
             raise changed_frozen(key)
+
+
+def _sum_of_bits(tensor: torch.Tensor) -> torch.Tensor:
+    """The sum of the values would miss changes that cancel out, as those of a last layer do."""
+    integers = _INTEGERS[tensor.element_size()]
+    return tensor.detach().view(integers).sum(dtype=integers).long()

@@ -32,6 +32,7 @@ _THRESHOLDS = {
     nn.functional.binary_cross_entropy: 0.5,
 }
 _OF_PROBABILITIES = (nn.BCELoss, nn.functional.binary_cross_entropy)
+_OF_MARGINS = (nn.MultiMarginLoss, nn.functional.multi_margin_loss)
 _OF_CLASSES = (nn.CrossEntropyLoss, nn.functional.cross_entropy, nn.NLLLoss, nn.functional.nll_loss)
 
 
@@ -97,7 +98,8 @@ class Objective:
     @property
     def has_classes(self) -> bool:
         """Whether the outputs are known to be one score for each class."""
-        return self.takes_classes or self.findings.has_classes
+        has_margins = self._kind in _OF_MARGINS and not self.has_step
+        return self.takes_classes or has_margins or self.findings.has_classes
 
     @property
     def ignored(self) -> int:

@@ -30,7 +30,9 @@ def check_label(task: TorchTask) -> None:
     item = _first_item(task)
     if label is not None:
         is_second = item is None and label in (1, -1)
-        if not is_second and named_place(item, label) is None:
+        # A collate may join items that have several examples each, such as crops of a scan.
+        places = [named_place(one, label) for one in (item, *_examples_in(item))]
+        if not is_second and all(place is None for place in places):
             raise UserError(f"label = {label!r}, but an example of dataset() {_parts_of(item)}")
     elif _is_last_of_several(item) and has_step(task) and _sorts_by_label(task):
         labels = part_read(task, "dataset").examples.y
@@ -67,8 +69,9 @@ def tell_of_way(task: TorchTask, model: nn.Module, ways: Sequence[Way]) -> None:
         _log.info("These columns are left out, because the model does not take them: %s", names)
     if any(way.converts for way in ways):
         log.warning(
-            "step() fails with the dtypes of the data. So inputs get the model's dtype, and "
-            "targets int64 or float32, as in release 0.3.0. Convert the data, as in x.float()."
+            "step() fails or overflows with the dtypes of the data. So inputs get the model's "
+            "dtype, and targets int64 or float32, as in release 0.3.0. Convert the data, as in "
+            "x.float()."
         )
     if any(way.formats for way in ways):
         log.warning(
@@ -101,7 +104,12 @@ def _first_item(task: TorchTask) -> Any:
 
 
 def _is_last_of_several(item: Any) -> bool:
-    return isinstance(item, list | tuple) and len(item) > 2
+    return isinstance(item, list | tuple) and len(item) > 2 and not _examples_in(item)
+
+
+def _examples_in(item: Any) -> Sequence[Any]:
+    is_list = isinstance(item, list) and all(isinstance(one, Mapping) for one in item)
+    return item if is_list else ()
 
 
 def _sorts_by_label(task: TorchTask) -> bool:
