@@ -62,6 +62,7 @@ nav:
       - Extensions: extending.md
   - Results:
       - Results of a run: results.md
+      - Metrics: metrics.md
       - Sweeps: sweeps.md
       - Measured: measured.md
   - RabbitMQ and sites:

@@ -37,9 +37,7 @@ def room_for_updates(
         f"aggregation.keep_updates archives up to {human_bytes(updates * size)}: {updates} "
         f"updates of {human_bytes(size)}. {room} are free in {folder}"
     )
-    ends_sooner = any(
-        limit is not None for limit in (stop.target_accuracy, stop.patience, stop.max_minutes)
-    )
+    ends_sooner = stop.stops_by_results or stop.max_minutes is not None
     if is_short and not ends_sooner:
         raise UserError(
             f"{line}. Free some space, choose another --out, reduce experiment.versions, or set "

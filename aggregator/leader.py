@@ -126,6 +126,7 @@ class Leader:
         )
         self._task = task_headers(coordinator.run.run_id, self._experiment, run.code)
         self._said_yardstick = ""
+        self._said_lack = False
         self._intake = Intake(port, self._experiment, resumes=ledger.durable)
         #: How many updates may wait for the ledger.
         self._hold_at_most = 0
@@ -217,6 +218,9 @@ class Leader:
             observer.end(self.outcome or "stopped")
 
     def _say_what_decides(self, evaluation: Evaluation) -> None:
+        if not self._said_lack and (lack := self.coordinator.stopping.lacks(evaluation)):
+            self._said_lack = True
+            _log.warning("%s", lack)
         yardstick = yardstick_of(evaluation.worker)
         if yardstick == self._said_yardstick:
             return

@@ -8,7 +8,9 @@ from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import (
+    AfterValidator,
     Field,
+    FiniteFloat,
     SerializerFunctionWrapHandler,
     ValidationError,
     ValidationInfo,
@@ -18,6 +20,7 @@ from pydantic import (
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
 from fluffle.schemas.consistency import check_consistent
+from fluffle.schemas.criterion import Criterion
 from fluffle.schemas.stored import of_earlier
 from fluffle.schemas.table import (
     STORED,
@@ -25,6 +28,7 @@ from fluffle.schemas.table import (
     MayChange,
     NoEffect,
     NonNegative,
+    OnlyWith,
     PlanTable,
     Positive,
     Table,
@@ -41,6 +45,13 @@ from fluffle.schemas.tables.training import TrainingTable, WeightsTable
 
 #: Warns of keys without an effect.
 log = logging.getLogger(__name__)
+#: The keys of [experiment] with which an evaluation can end a run.
+BY_RESULTS = ("target_accuracy", "target_value", "patience")
+
+
+def _checked_criterion(text: str) -> str:
+    Criterion.of(text)
+    return text
 
 
 class ExperimentTable(Table):
@@ -53,16 +64,27 @@ class ExperimentTable(Table):
     seed: int = Field(42, ge=0, lt=2**32)
     #: Stop after this many versions.
     versions: Annotated[int, MayChange()] = Field(100, ge=1, le=2**53)
+    #: The metric that chooses the best version, and that target_value and patience follow: "auc",
+    #: or with its direction, "highest dice" or "lowest mae". The task must have this metric.
+    #: Default: the accuracy, or the loss if the task has no accuracy.
+    best_by: Annotated[str, Field(max_length=72), AfterValidator(_checked_criterion)] | None = None
+    #: Stop when the metric of best_by reaches this value, on the validation examples.
+    target_value: Annotated[FiniteFloat | None, MayChange(), OnlyWith("best_by")] = None
     #: Stop when an evaluation reaches this accuracy, on the validation examples (task.validation).
     target_accuracy: Annotated[Fraction | None, MayChange()] = None
-    #: Stop after this many evaluations in a row without a better result. Results are compared by
-    #: accuracy, or by loss if the task has no accuracy.
+    #: Stop after this many evaluations in a row without a better result. best_by says how results
+    #: are compared.
     patience: Annotated[int | None, MayChange()] = Field(None, ge=1)
     #: For patience, a result counts as better only if it improves the best earlier result by more
     #: than this number.
     min_delta: Annotated[NonNegative, MayChange()] = 0.0
     #: Stop after this time, in minutes.
     max_minutes: Annotated[Positive | None, MayChange()] = None
+
+    @property
+    def stops_by_results(self) -> bool:
+        """Whether an evaluation can end the run."""
+        return any(getattr(self, key) is not None for key in BY_RESULTS)
 
 
 class EvaluationTable(PlanTable):
@@ -300,7 +322,7 @@ class Experiment(Table):
         stop, task, evaluation = (document.get(name, {}) for name in names)
         if not all(isinstance(table, Mapping) for table in (stop, task, evaluation)):
             return document
-        decides = stop.get("target_accuracy") is not None or stop.get("patience") is not None
+        decides = any(stop.get(key) is not None for key in BY_RESULTS)
         measured = evaluation.get("every_updates") != 0 and evaluation.get("test") != "always"
         there = task.get("validation") is not None or task.get("clients") == 0
         if there or not (decides or measured):

@@ -16,6 +16,10 @@ MEASURES = {"accuracy": 10, "loss": 90}
 CLIENT = "client_"
 PERSONAL = "personal_"
 GLOBAL = "global_"
+#: What a run's metrics can describe, in the words of tables.
+OF_GLOBAL = "global model"
+OF_OWN = "own models"
+OF_SITES = "mean of sites"
 
 
 def spread(name: str, values: NDArray[np.float64], prefix: str = "") -> dict[str, float]:

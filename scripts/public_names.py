@@ -34,6 +34,7 @@ PARTS = {
         "torch_class": ("TorchTask",),
         "streamed_task": ("StreamedTask",),
         "array_task": ("ArrayTask",),
+        "own_metric": ("over_all",),
     },
     "Data": {
         "client_data": ("ClientData",),

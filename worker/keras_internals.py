@@ -72,6 +72,13 @@ def function_of(metric: keras.Metric) -> LossOrMetric | None:
     return getattr(metric, "_fn", None)
 
 
+def mask_of(outputs: Tensor) -> Tensor | None:
+    """Returns which steps of a layer's outputs are no padding; None if they have no mask."""
+    from keras.src.backend import get_keras_mask
+
+    return get_keras_mask(outputs)
+
+
 def learning_rate_of(optimizer: keras.Optimizer) -> Variable | Tensor:
     """Returns the variable or the schedule that holds the learning rate, not the rate's value."""
     return optimizer._learning_rate

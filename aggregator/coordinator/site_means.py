@@ -4,6 +4,8 @@ Sites measure different versions at different times. A mean over only those that
 rise whenever a difficult site is late. So a version gets its mean when all sites have reached it,
 and every site that has ever shared is in the mean, with its newest result up to this version. A
 site that is more than ``LAG`` versions behind is not waited for. All sites have the same weight.
+
+The mean of the sites' AUCs is not the AUC of all their examples, so it gets another name.
 """
 
 from __future__ import annotations
@@ -14,7 +16,9 @@ from statistics import fmean
 
 from fluffle.aggregator.coordinator.effects import Checkpoint
 from fluffle.schemas import Evaluation, RunStamp
+from fluffle.schemas.criterion import NAMED, SITE_MEAN
 from fluffle.schemas.fields import MAX_METRICS
+from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.site_metrics import mean_of
 
 #: For this many versions, a mean waits for a site.
@@ -66,7 +70,8 @@ class SiteMeans:
         if version <= self._averaged:
             return None
         self._averaged = version
-        metrics = mean([self._results[site][own] for site, own in usable.items()])
+        means = mean([self._results[site][own] for site, own in usable.items()])
+        metrics = {_name_of_mean(name): value for name, value in means.items()}
         worker = mean_of(usable)
         return Evaluation(run=run, version=version, worker=worker, metrics=metrics, examples=0)
 
@@ -75,6 +80,11 @@ class SiteMeans:
             max([trained.get(site, -1), *self._results.get(site, ())]) for site in self._sites
         ]
         return min((version for version in reached if version >= newest - LAG), default=newest)
+
+
+def _name_of_mean(name: str) -> str:
+    metric = name.removeprefix(VALIDATION)
+    return name.removesuffix(metric) + SITE_MEAN + metric if metric in NAMED else name
 
 
 def mean(results: Sequence[Mapping[str, float]]) -> dict[str, float]:

@@ -3,7 +3,7 @@
 If an evaluation has validation metrics, such as ``validation_accuracy``, these metrics decide when
 the run ends. The test metrics are only reported.
 
-An evaluation is better if its accuracy is higher. Without an accuracy, a lower loss is better.
+``best_by`` says which evaluation is better; by default a higher accuracy, or else a lower loss.
 ``patience`` works as in Keras's ``EarlyStopping``, and counts the evaluations since the result
 last improved by more than ``min_delta``. Each version counts once, so a repeated evaluation or a
 second evaluator changes nothing. If the yardstick changes, for example because another site begins
@@ -17,6 +17,7 @@ from collections.abc import Iterable, Mapping
 from fluffle.aggregator.strategies.scores import decisive, score_of
 from fluffle.base.saved import saved
 from fluffle.schemas import Evaluation
+from fluffle.schemas.criterion import criterion_of
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.site_metrics import is_mean
 
@@ -65,12 +66,16 @@ class Stopping:
         self._wait(version, metrics)
         if target is not None and accuracy >= target:
             return f"{prefix}accuracy {accuracy:.4f} was reached"
+        criterion = criterion_of(self._table.best_by, decisive(metrics))
+        value = criterion.value_in(decisive(metrics))
+        wanted = self._table.target_value
+        if value is not None and wanted is not None and criterion.score(value - wanted) >= 0:
+            return f"{prefix}{criterion.name} {value:.4g} was reached"
         patience = self._table.patience
         if patience is not None and self._waited >= patience and self._best is not None:
-            what = "accuracy" if "accuracy" in decisive(metrics) else "loss"
             return (
-                f"{prefix}{what} was not better than {abs(self._best):.4g} in {self._waited} "
-                "evaluations in a row"
+                f"{prefix}{criterion.name} was not better than {criterion.score(self._best):.4g} "
+                f"in {self._waited} evaluations in a row"
             )
         return None
 
@@ -78,8 +83,19 @@ class Stopping:
         """Returns whether test metrics decide when the run ends. This is the case if evaluations
         can end the run, and this evaluation has no validation metrics.
         """
-        decides = self._table.target_accuracy is not None or self._table.patience is not None
-        return decides and decisive(evaluation.metrics) is evaluation.metrics
+        return self._table.stops_by_results and decisive(evaluation.metrics) is evaluation.metrics
+
+    def lacks(self, evaluation: Evaluation) -> str | None:
+        """Returns a warning if the evaluation lacks the metric of ``best_by``; otherwise None."""
+        best_by = self._table.best_by
+        if best_by is None or score_of(evaluation.metrics, best_by) is not None:
+            return None
+        return (
+            f"version {evaluation.version} has no value for experiment.best_by = {best_by!r}, only "
+            f"{', '.join(sorted(evaluation.metrics)) or 'nothing'}. Such a version is never the "
+            "best one, and does not stop the run. The metric may be undefined on these examples, "
+            "like an AUC of one class, or sites may not share it."
+        )
 
     def trouble(self, evaluation: Evaluation) -> str | None:
         """Returns the reason if this evaluation shows that the run has failed. Returns None if the
@@ -102,7 +118,7 @@ class Stopping:
         return None
 
     def _wait(self, version: int, metrics: Mapping[str, float]) -> None:
-        score = score_of(metrics)
+        score = score_of(metrics, self._table.best_by)
         if version <= self._newest or score is None:
             return
         self._newest = version

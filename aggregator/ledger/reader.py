@@ -203,6 +203,12 @@ class LedgerReader:
         )
         return [(version, json.loads(metrics)) for version, metrics in rows]
 
+    @property
+    def best_by(self) -> str | None:
+        """``experiment.best_by``, read without the cost of checking the whole experiment."""
+        table = json.loads(self.meta.get("experiment", "{}")).get("experiment", {})
+        return str(table["best_by"]) if table.get("best_by") else None
+
     def best(self) -> tuple[int, str] | None:
         """Returns the best evaluated version and its weights file. Returns None if no version was
         evaluated.

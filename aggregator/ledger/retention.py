@@ -37,7 +37,7 @@ def new_best(ledger: LedgerReader, evaluation: Evaluation) -> str | None:
     """If this evaluation is the best so far and the version's weights still exist, returns the
     record of the new best version. Otherwise, returns None.
     """
-    score = score_of(evaluation.metrics)
+    score = score_of(evaluation.metrics, ledger.best_by)
     best = ledger.meta.get("best")
     if score is None or (best is not None and score <= json.loads(best)[2]):
         return None

@@ -18,7 +18,7 @@ from fluffle.aggregator.ledger.facts.personal import personal
 from fluffle.aggregator.ledger.facts.privacy import privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.record import trained_on
-from fluffle.aggregator.ledger.view import facts
+from fluffle.aggregator.ledger.view import facts, measured_on
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Experiment, UserError
 
@@ -63,6 +63,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "accuracy": now.metrics.get("accuracy"),
         "loss": now.metrics.get("loss"),
         "metrics": now.of_model,
+        "measured_on": measured_on(ledger, now),
         "by_client": now.by_client or None,
         "personal": personal(ledger, now.own_models),
         "keeps_weights": now.experiment.keeps_weights,

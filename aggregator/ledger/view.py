@@ -29,7 +29,8 @@ from fluffle.aggregator.ledger.facts.sums import Traffic, UpdateSums
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.seal import is_sealed
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.spread import CLIENT
+from fluffle.schemas.site_metrics import is_mean
+from fluffle.schemas.spread import CLIENT, OF_GLOBAL, OF_OWN, OF_SITES
 
 Order = Literal["version", "turn", "newest"]
 _ORDERS: Mapping[Order, str] = {
@@ -226,6 +227,14 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
         last_update=_last_row(ledger, "updates"),
         last_evaluation=_last_row(ledger, "evaluations"),
     )
+
+
+def measured_on(ledger: LedgerReader, now: Facts) -> str:
+    """Returns what the run's metrics describe, so that a table can mark those that differ."""
+    if now.experiment.keeps_weights and now.own_models.summary:
+        return OF_OWN
+    newest = ledger.query("SELECT worker FROM evaluations ORDER BY version DESC LIMIT 1")
+    return OF_SITES if newest and is_mean(newest[0][0]) else OF_GLOBAL
 
 
 def work_since(ledger: LedgerReader, before: Facts | None) -> dict[str, Work]:

@@ -4,11 +4,10 @@
     x <- x + f (step(x) - x)
     f <- f * factor, after ``patience`` evaluations in a row that are no better than the best before
 
-Plateau can wrap any strategy. The factor f scales the strategy's server learning rate. An
-evaluation is better if its accuracy is larger. Without an accuracy, an evaluation is better if its
-loss is smaller. An evaluation affects the next version that is made. The ledger records the number
-of this version. Values that are not trained (batch-norm statistics), integers and booleans come
-from the wrapped strategy.
+Plateau can wrap any strategy. The factor f scales the strategy's server learning rate.
+``experiment.best_by`` says which evaluation is better. An evaluation affects the next version that
+is made. The ledger records the number of this version. Values that are not trained (batch-norm
+statistics), integers and booleans come from the wrapped strategy.
 """
 
 from __future__ import annotations
@@ -35,6 +34,7 @@ class Plateau(Wrapper):
 
     patience: int
     factor: float
+    best_by: str | None = None
 
     def init(self, weights: Tensors) -> State:
         """Returns the first state of the wrapped strategy. The factor f, by which steps are
@@ -51,7 +51,7 @@ class Plateau(Wrapper):
         server's steps become shorter.
         """
         f, best, waited, seen = state[_STATE]
-        score = score_of(metrics)
+        score = score_of(metrics, self.best_by)
         if score is None:
             return state
         if not seen or score > best:

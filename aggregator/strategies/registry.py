@@ -39,7 +39,8 @@ def make_strategy(
             strategy = CustomStrategy(strategy, is_earlier)
     check_fits(strategy, experiment)
     if table.plateau_patience is not None:
-        strategy = Plateau(strategy, table.plateau_patience, table.plateau_factor)
+        best_by = experiment.experiment.best_by
+        strategy = Plateau(strategy, table.plateau_patience, table.plateau_factor, best_by)
     if table.deterministic and listener_of(strategy) is not None:
         raise UserError(
             "A strategy that uses evaluations does not work with aggregation.deterministic, "

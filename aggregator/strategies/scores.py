@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from fluffle.schemas.criterion import criterion_of
 from fluffle.schemas.messages import VALIDATION
 
 
@@ -15,13 +16,13 @@ def decisive(metrics: Mapping[str, float]) -> Mapping[str, float]:
     return found or metrics
 
 
-def score_of(metrics: Mapping[str, float]) -> float | None:
-    """Returns a score, which is larger for better evaluations. Returns None if there is neither an
-    accuracy nor a loss.
+def score_of(metrics: Mapping[str, float], best_by: str | None = None) -> float | None:
+    """Returns a score, which is larger for better evaluations. Returns None if the metric that
+    decides was not measured.
 
-    Uses validation metrics if there are any.
+    Uses validation metrics if there are any. best_by: as in the experiment.
     """
     metrics = decisive(metrics)
-    if "accuracy" in metrics:
-        return metrics["accuracy"]
-    return -metrics["loss"] if "loss" in metrics else None
+    criterion = criterion_of(best_by, metrics)
+    value = criterion.value_in(metrics)
+    return None if value is None else criterion.score(value)

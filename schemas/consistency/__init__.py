@@ -35,6 +35,9 @@ def check_consistent(experiment: Experiment, *, stored: bool) -> None:
     experiment.aggregation.check(experiment)
     if experiment.aggregation.plateau_patience and not experiment.evaluation.every_updates:
         raise NoEffect("aggregation.plateau_patience", "with evaluation.every_updates = 0")
+    is_measured = experiment.evaluation.every_updates or experiment.residents
+    if experiment.experiment.best_by and not is_measured:
+        raise NoEffect("experiment.best_by", "with evaluation.every_updates = 0")
     averages = getattr(experiment.aggregation, "averages", None)
     if averages == "weights" and experiment.needs_deltas and not stored:
         why = "with [[update]], [privacy] or [secure_aggregation], which need deltas"

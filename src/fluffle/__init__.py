@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from fluffle.worker.files.data_sets import load_data, read_hub
     from fluffle.worker.files.images import read_images
     from fluffle.worker.files.tables import read_csv, read_parquet
+    from fluffle.worker.metrics.kinds import over_all
     from fluffle.worker.tasks.arrays import ArrayTask
     from fluffle.worker.tasks.keras.from_keras import keras_task
     from fluffle.worker.tasks.task import StreamedTask, Task
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 __all__ = ["Experiment", "Run", "Stopped", "UserError", "Verified", "load", "one_turn", "run"]
 __all__ += ["Halving", "Range", "Sweep", "SweepStopped", "sweep"]
 __all__ += ["ArrayTask", "ClientData", "Examples", "StreamedTask", "Task", "keras_task"]
-__all__ += ["TorchTask", "torch_task"]
+__all__ += ["TorchTask", "over_all", "torch_task"]
 __all__ += ["load_data", "read_csv", "read_hub", "read_images", "read_npz", "read_parquet"]
 __all__ += ["After", "Algorithm", "ClientUpdate", "Phase", "Tensors", "Turn"]
 __all__ += ["Held", "Order", "Selection", "State", "Strategy", "Trigger"]
@@ -80,6 +81,7 @@ _MODULES = {
     "fluffle.worker.files.data_sets": ("load_data", "read_hub"),
     "fluffle.worker.files.images": ("read_images",),
     "fluffle.worker.files.tables": ("read_csv", "read_parquet"),
+    "fluffle.worker.metrics.kinds": ("over_all",),
     "fluffle.worker.tasks.arrays": ("ArrayTask",),
     "fluffle.worker.tasks.keras.from_keras": ("keras_task",),
     "fluffle.worker.tasks.task": ("StreamedTask", "Task"),

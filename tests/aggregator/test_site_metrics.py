@@ -15,6 +15,7 @@ from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
+from fluffle.results.run import Run
 from fluffle.schemas import Evaluation
 from tests.aggregator.scripted_sites import SiteFederation
 
@@ -58,6 +59,19 @@ def test_the_mean_chooses_the_best_version_and_stops_the_run_also_after_a_restar
     assert now(run).detail == (
         "the sites' mean accuracy was not better than 0.8 in 4 evaluations in a row"
     )
+
+
+def test_a_mean_of_aucs_is_not_called_the_auc_and_can_decide(tmp_path: Path) -> None:
+    run = sites(tmp_path, experiment={"best_by": "auc"})
+    for accuracy, auc in [(0.9, 0.5), (0.6, 0.8), (0.7, 0.7)]:
+        run.share("a", accuracy=accuracy, auc=auc + 0.1)
+        run.share("b", accuracy=accuracy, auc=auc - 0.1)
+        run.train("a")
+    assert best(run) == 1
+    assert now(run).metrics == pytest.approx({"accuracy": 0.7, "site_mean_auc": 0.7})
+    loaded = Run(run.folder)
+    assert loaded.summary["measured_on"] == "mean of sites"
+    assert loaded.clients.loc[["a", "b"], "test_auc"].tolist() == pytest.approx([0.8, 0.6])
 
 
 def test_a_mean_waits_for_the_slow_site_and_its_version_still_has_weights(tmp_path: Path) -> None:

@@ -217,6 +217,25 @@ def test_the_tensors_of_a_partial_and_of_a_metric_are_moved() -> None:
     assert WEIGHTED.weight.is_cpu
 
 
+def test_a_metric_object_counts_on_the_card_and_a_function_of_all_gets_the_host() -> None:
+    class Seen(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.register_buffer("counts", torch.zeros(4))
+
+        def update(self, outputs: Any, y: Any) -> None:
+            self.counts += outputs.softmax(1).sum(0)
+
+        def compute(self) -> Any:
+            return self.counts.sum()
+
+    rows = fl.over_all(lambda outputs, y: len(outputs.numpy()) + len(y.numpy()), "rows")
+    trainer = trainer_for(linear, metrics=[Seen(), rows, "auc"])
+    found, _ = trainer.evaluate(trainer.initial())
+    assert [found["seen"], found["rows"]] == pytest.approx([48, 96])
+    assert 0 < found["auc"] < 1
+
+
 def test_a_lazy_model_may_have_a_constant_on_the_card() -> None:
     mean = torch.arange(6.0, device=device())
     trainer = trainer_for(lazy, preprocess=lambda x: x - mean)

@@ -10,9 +10,11 @@ from rich.console import Console
 
 import fluffle as fl
 from fluffle.monitor.display import print_summary
-from fluffle.results.report.curves import by_client
+from fluffle.results.report import tables
+from fluffle.results.report.curves import by_client, progress
 from fluffle.results.report.data import read_runs
-from fluffle.sweeps.results import rows_of, write_rows
+from fluffle.sweeps.results import over_seeds, rows_of, settings_in, write_rows
+from tests.runs import write_run
 
 pytestmark = [pytest.mark.slow, pytest.mark.tensorflow]
 
@@ -85,6 +87,19 @@ def test_the_result_is_that_of_the_own_models(fedbn):
     assert fedbn.accuracy > 0.85 > fedbn.summary["metrics"]["global_accuracy"]
     assert fedbn.summary["by_client"]["accuracy_worst"] == own.min()
     assert fedbn.history["accuracy"].iloc[-1] == fedbn.accuracy
+
+
+def test_tables_and_curves_mark_own_models_beside_global_ones(fedbn, tmp_path):
+    folders = [fedbn.folder, write_run(tmp_path)]
+    rows = rows_of(folders)
+    marks = ["own models", "global model"]
+    table = over_seeds(rows, settings_in(rows))
+    printed = write_rows(table, "markdown", None, wanted=["accuracy"]).splitlines()[2:]
+    assert [line.split("|")[-2].strip() for line in printed] == marks
+    runs = read_runs(folders)
+    assert tables.facts(runs)["measured on"] == marks
+    legend = progress(runs, "updates").legends[0].get_texts()
+    assert "(own models)" in " ".join(legend[0].get_text().split())
 
 
 def test_the_summary_says_whose_accuracy_it_shows(fedbn):

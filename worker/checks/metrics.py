@@ -2,25 +2,36 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.criterion import NAMED, Criterion
 from fluffle.schemas.fields import MAX_METRICS
+from fluffle.schemas.messages import VALIDATION
+from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.data.structure import labels_of
 from fluffle.worker.tasks.keras.losses import named_accuracy
-
-if TYPE_CHECKING:
-    pass
-
+from fluffle.worker.tasks.task import Task, examples_of
 
 #: An evaluation adds at most this number of metrics about differences between clients.
 _BY_CLIENT = 8
+#: A class dominates if it has most examples, and this many times as many as any other class.
+_DOMINATES = 3
+#: Among fewer examples, a class may dominate by chance.
+_ENOUGH = 50
 
 
-def check_metrics(metrics: dict[str, Any], experiment: Experiment | None) -> None:
+def check_metrics(
+    metrics: dict[str, Any],
+    experiment: Experiment | None,
+    task: Task | None = None,
+    ignored: int = -1,
+) -> None:
     """Raises: UserError if these metrics cannot be sent, or if the experiment needs a metric that
-    is missing.
+    is missing. task: if it is given, a warning says if the accuracy misleads on its examples.
+    ignored: a label that the accuracy leaves out.
     """
     by_client = experiment is not None and bool(experiment.evaluation.by_client)
     stops_by_accuracy = experiment is not None and experiment.experiment.target_accuracy is not None
@@ -42,9 +53,44 @@ def check_metrics(metrics: dict[str, Any], experiment: Experiment | None) -> Non
                 f"the name of the metric {name} has more than 64 characters. Give the metric a "
                 "shorter name with name=…"
             )
-    if stops_by_accuracy and "accuracy" not in named_accuracy(dict.fromkeys(names, 0.0)):
+    reported = named_accuracy(dict.fromkeys(names, 0.0))
+    if stops_by_accuracy and "accuracy" not in reported:
         raise UserError(
             "experiment.target_accuracy would never stop the run, because the task has no "
             f"accuracy metric (it has {', '.join(names) or 'none'}). Add 'accuracy' to metrics, "
             "or stop the run with experiment.patience, versions or max_minutes."
+        )
+    if experiment is None:
+        return
+    if best_by := experiment.experiment.best_by:
+        _check_best_by(Criterion.of(best_by).name, [*reported])
+    elif task is not None and "accuracy" in reported and experiment.evaluation.every_updates:
+        _doubt_accuracy(task, ignored)
+
+
+def _check_best_by(name: str, names: list[str]) -> None:
+    if name in names or VALIDATION + name in names:
+        return
+    add = f"Add {name!r} to the task's metrics, or choose" if name in NAMED else "Choose"
+    raise UserError(
+        f"experiment.best_by: the task has no metric {name}. {add} one of these: {', '.join(names)}"
+    )
+
+
+def _doubt_accuracy(task: Task, ignored: int) -> None:
+    """Warn if a model that always predicts one class has a high accuracy."""
+    labels = labels_of(examples_of(task, "test").y)
+    if labels is None or labels.dtype.kind not in "iubf":
+        return
+    labels = labels[labels != ignored]
+    if len(labels) < _ENOUGH:
+        return
+    counts = np.sort(np.unique(labels, return_counts=True)[1])
+    share = counts[-1] / len(labels)
+    if len(counts) > 1 and share > 0.5 and counts[-1] >= _DOMINATES * counts[-2]:
+        log.warning(
+            f"one class has {share:.0%} of the test examples, so a model that always predicts it "
+            "has a high accuracy, and the accuracy chooses the best version. Add "
+            "'balanced_accuracy', 'f1' or 'auc' to the task's metrics, and name it in "
+            "experiment.best_by. To keep the accuracy, set experiment.best_by = 'accuracy'"
         )

@@ -7,9 +7,10 @@ each label in the client's training examples. Many test sets with the client's l
 frequencies would give the same result on average, but a single small test set would add noise. The
 measurement needs one more pass over the test set, however many clients there are.
 
-Fluffle does not publish each client's value, but only a summary: the worst value, the 10th or 90th
-percentile, the mean and the standard deviation. The literature on fairness reports the same
-summaries (q-FFL, Li et al. 2020, arXiv 1905.10497, section 4).
+An evaluation does not publish each client's value, but only a summary: the worst value, the 10th or
+90th percentile, the mean and the standard deviation. The literature on fairness reports the same
+summaries (q-FFL, Li et al. 2020, arXiv 1905.10497, section 4). Only the loss and the accuracy are
+weighted in this way, because they are means over examples.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.schemas.spread import CLIENT, MEASURES, PERSONAL, spread
 from fluffle.worker.data.declared import renumbered_owners
+from fluffle.worker.data.origins import origin_of
 from fluffle.worker.data.structure import are_measured, labels_of
 from fluffle.worker.tasks.task import Task, examples_of
 
@@ -57,16 +59,24 @@ class ByClient:
         owners = task.test_owners() if task.partition.kind == "natural" else None
         if owners is not None:
             owners = renumbered_owners(owners, task.owners())
-        groups, weights = (
-            _by_label(task, clients, test_indices)
-            if owners is None
-            else _by_owner(np.asarray(owners)[test_indices], _people(task, clients), test_indices)
-        )
+        #: Whether each client has its own test examples.
+        self.have_own_examples = owners is not None
+        if owners is None:
+            groups, weights = _by_label(task, clients, test_indices)
+        else:
+            whose = np.asarray(owners)[test_indices]
+            people = _people(task, clients)
+            has_some = np.isin(people, whose)
+            clients = clients[has_some]
+            groups = [test_indices[whose == person] for person in people[has_some]]
+            weights = np.eye(len(groups))
         known = weights.sum(axis=1) > 0
         if only is None and not known.any():
             raise UserError("evaluation.by_client: no client has test examples")
         #: The indices of the test examples in each group, which has one owner or one label.
         self.groups: list[Indices] = groups
+        #: The numbers of the clients with test examples.
+        self.clients = clients[known]
         #: The weight of each group in each client's metrics, shape (clients with test examples,
         #: groups). Each row adds up to 1.
         self.weights = weights[known] / weights[known].sum(axis=1, keepdims=True)
@@ -79,9 +89,34 @@ class ByClient:
         the group is too small.
         """
         found: dict[str, float] = {}
-        for name, values in _weighted(self.groups, self.weights, measure).items():
+        for name, values in _weighted([*map(measure, self.groups)], self.weights).items():
             found |= spread(name, values, CLIENT)
         return found
+
+    def of_each(self, measure: Measure) -> dict[int, dict[str, float]]:
+        """Returns the metrics of each client that can be measured. A client with its own test
+        examples has all metrics, and the number of these ``examples``.
+        """
+        measured = [measure(group) for group in self.groups]
+        if self.have_own_examples:
+            each = zip(self.clients.tolist(), self.groups, measured, strict=True)
+            return {client: {**one, "examples": len(own)} for client, own, one in each if one}
+        can_be_measured = self.weights[:, [bool(one) for one in measured]].sum(axis=1) > 0
+        means = _weighted(measured, self.weights)
+        return {
+            client: {name: float(values[row]) for name, values in means.items()}
+            for row, client in enumerate(self.clients[can_be_measured].tolist())
+        }
+
+
+def client_names(task: Task) -> list[str]:
+    """Returns the name that each client has in the data; nothing if the data name no clients."""
+    owners = task.owners() if task.partition.kind == "natural" else None
+    if owners is None:
+        return []
+    names = origin_of(owners).clients
+    people = np.unique(np.asarray(owners))[: task.clients]
+    return [names[person] if names else str(person) for person in people]
 
 
 def of_own_model(
@@ -104,18 +139,17 @@ def of_own_model(
     if not exact:
         used = [(_sample(used, np.random.default_rng([task.seed, _STREAM, client])), 1.0)]
     shares = np.array([[weight for _, weight in used]])
-    means = _weighted([group for group, _ in used], shares, measure)
+    means = _weighted([measure(group) for group, _ in used], shares)
     return {PERSONAL + name: float(values[0]) for name, values in means.items()}
 
 
 def _weighted(
-    groups: list[Indices], weights: NDArray[np.float64], measure: Measure
+    measured: list[Mapping[str, float]], weights: NDArray[np.float64]
 ) -> dict[str, NDArray[np.float64]]:
     """Returns each measure's weighted mean over the groups, for each client that can be measured.
 
-    weights: shape (clients, groups).
+    measured: the metrics of each group. weights: shape (clients, groups).
     """
-    measured = [measure(group) for group in groups]
     weights = weights[:, [bool(metrics) for metrics in measured]]
     weights = weights[weights.sum(axis=1) > 0]
     weights = weights / weights.sum(axis=1, keepdims=True)
@@ -148,13 +182,6 @@ def _people(task: Task, clients: NDArray[np.integer]) -> NDArray[Any]:
     """
     owners = task.owners()
     return clients if owners is None else np.unique(np.asarray(owners))[clients]
-
-
-def _by_owner(
-    owners: NDArray[Any], people: NDArray[Any], test_indices: Indices
-) -> tuple[list[Indices], NDArray[np.float64]]:
-    there = [person for person in people if (owners == person).any()]
-    return [test_indices[owners == person] for person in there], np.eye(len(there))
 
 
 def _by_label(

@@ -73,7 +73,8 @@ class Task(ABC):
 
     #: A Keras loss, by name or object.
     loss: LossOrMetric = "sparse_categorical_crossentropy"
-    #: Keras metrics, by name or object. None: accuracy if the loss is a cross-entropy.
+    #: Keras metrics, by name or object, and metrics over all examples, such as "f1" or the result
+    #: of ``over_all``. None: accuracy if the loss is a cross-entropy.
     metrics: Sequence[LossOrMetric] | None = None
     #: The weight of each output's loss, by name or in order, as in Keras's ``compile``.
     loss_weights: Any = None

@@ -10,6 +10,7 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -70,8 +71,12 @@ class ModelTrainer(ABC):
     @abstractmethod
     def _measure(self, weights: Any, part: str, indices: Indices) -> dict[str, float]:
         """Returns the loss and the task's metrics on these examples of ``test()`` or another
-        part.
+        part. Only the loss and the accuracy are needed.
         """
+
+    def _measure_all(self, weights: Any, part: str, indices: Indices) -> dict[str, float]:
+        """Like ``_measure``, and also returns the metrics over all examples, such as an AUC."""
+        return self._measure(weights, part, indices)
 
     def adopt(self, plan: Plan) -> None:
         """Continue with another plan, for which the same compiled code works
@@ -102,8 +107,30 @@ class ModelTrainer(ABC):
         count = len(self._test_indices if metrics else part[1])
         return metrics | {f"{VALIDATION}{name}": value for name, value in found.items()}, count
 
+    def evaluate_clients(self, weights: Tensors) -> dict[int, dict[str, float]]:
+        """Returns the metrics of the global model for each client that can be measured, as
+        ``ByClient.of_each`` does. Raises: as ``evaluate``.
+        """
+        if not self._shares:
+            return {}
+        whole = self._checked(self._whole_of(weights))
+        clients = ByClient(self.task, self._test_indices)
+
+        def measure(indices: Indices) -> dict[str, float]:
+            if clients.have_own_examples:
+                with suppress(UserError):  # a metric may need classes that this client lacks
+                    return self._all_of(whole, "test", indices)
+            return self._seen(whole, "test", indices)
+
+        return clients.of_each(measure)
+
+    def _all_of(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
+        """Like ``_seen``, for ``_measure_all``."""
+        fills_batch = len(indices) >= (self._whole or 1)
+        return self._measure_all(whole, part, indices) if fills_batch else {}
+
     def _found(self, whole: Any, part: str, indices: Indices) -> dict[str, float]:
-        metrics = self._seen(whole, part, indices)
+        metrics = self._all_of(whole, part, indices)
         if not metrics and self._whole is None:
             raise UserError(f"{part}(): the loss ignores every target of the evaluated examples")
         if not metrics:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import dataclass
 
 from fluffle.aggregator.ledger.facts import sums
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.scores import decisive
 from fluffle.aggregator.strategies.stability import instability
+from fluffle.schemas.criterion import RISES, criterion_of
 
-#: An accuracy that is this much below the best one is much worse.
+#: An accuracy, or a named metric such as the AUC, is much worse if it is this much below the best.
 ACCURACY_DROP = 0.05
 #: A loss is much worse if it is above the best loss by the first share of the best loss, and by the
 #: second share of the run's progress. Without the second, losses near 0 would always be much worse.
+#: The same holds for all metrics whose range is not known.
 LOSS_RISE = 0.5
 PROGRESS_LOST = 0.05
 
@@ -21,13 +24,18 @@ _OTHER_CAUSES = (
     "training.learning_rate may be too high, the model may overfit, or a client may send bad "
     "updates."
 )
+#: The cause if the best version may not be the better one.
+MISLEADS = (
+    "But its loss is lower, so the accuracy may mislead, as it does if one class has most "
+    "examples. To choose the best version by another metric, set experiment.best_by."
+)
 
 
 @dataclass(frozen=True)
 class Decline:
     """The best version of a run, and the much worse result of the newest evaluated version."""
 
-    #: "accuracy" or "loss", on validation examples if the run has them.
+    #: The metric that decides, on validation examples if the run has them.
     metric: str
     best_version: int
     best: float
@@ -55,19 +63,24 @@ def decline_of(ledger: LedgerReader) -> Decline | None:
     best_version = best_entry[0]
     best = _measured(ledger, best_version)
     last = decisive(last_metrics)
-    metric = "accuracy" if "accuracy" in last else "loss"
-    if metric not in best or metric not in last:
+    best_by = ledger.best_by
+    criterion = criterion_of(best_by, last)
+    at_best = criterion.value_in(best)
+    at_last = criterion.value_in(last)
+    if at_best is None or at_last is None:
         return None
-    if metric == "accuracy":
+    if RISES.get(criterion.name):
         tolerated = ACCURACY_DROP
-        lost = best[metric] - last[metric]
     else:
-        progress = _measured(ledger, 0).get(metric, best[metric]) - best[metric]
-        tolerated = max(LOSS_RISE * abs(best[metric]), PROGRESS_LOST * progress)
-        lost = last[metric] - best[metric]
-    if lost <= tolerated:
+        at_first = criterion.value_in(_measured(ledger, 0))
+        progress = 0.0 if at_first is None else criterion.score(at_best - at_first)
+        tolerated = max(LOSS_RISE * abs(at_best), PROGRESS_LOST * progress)
+    if criterion.score(at_best - at_last) <= tolerated:
         return None
-    return Decline(metric, best_version, best[metric], last_version, last[metric], _cause(ledger))
+    has_lower_loss = last.get("loss", math.inf) < best.get("loss", -math.inf)
+    cause = MISLEADS if has_lower_loss and best_by is None else _cause(ledger)
+    metric = criterion.name if criterion.name in last else f"mean {criterion.name} of the sites"
+    return Decline(metric, best_version, at_best, last_version, at_last, cause)
 
 
 def _measured(ledger: LedgerReader, version: int) -> dict[str, float]:

@@ -16,6 +16,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     from fluffle.config.differences import not_defaults, shown
     from fluffle.monitor.display import print_in_two_columns, readable, with_detail
     from fluffle.results.run import Run
+    from fluffle.schemas.spread import OF_SITES
 
     run = Run(folder)
     summary = run.summary
@@ -36,6 +37,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
         ("versions", f"{summary['versions']:,}"),
         ("updates", f"{summary['updates_counted']:,} counted, {lost}"),
         *readable(summary["metrics"]),
+        *([("measured on", OF_SITES)] if summary.get("measured_on") == OF_SITES else []),
         ("time", time),
         *[(name, shown(value)) for name, value in settings.items()],
     ]

@@ -272,7 +272,7 @@ def _columns(rows: Sequence[dict[str, Any]]) -> list[str]:
     """Returns the columns that fit on a terminal: settings or their names, seeds, metrics, time,
     the costs of reaching the target, and failures if there are any.
     """
-    from fluffle.results.paper_tables import NAME
+    from fluffle.results.paper_tables import MEASURED_ON, NAME
 
     names = list(dict.fromkeys(name for row in rows for name in row))
     first = names[: names.index("seeds") + 1] if "seeds" in names else []
@@ -280,4 +280,5 @@ def _columns(rows: Sequence[dict[str, Any]]) -> list[str]:
         first = [NAME, "seeds"]
     wanted = ("accuracy", "loss", "updates_counted", "time_s", "target_updates", "target_time_s")
     lost = [name for name in ("failures",) if any(row.get(name) for row in rows)]
-    return [*first, *(n for n in (*wanted, "reached", "stopped_at") if n in names), *lost]
+    marks = ("reached", "stopped_at", MEASURED_ON)
+    return [*first, *(n for n in (*wanted, *marks) if n in names), *lost]

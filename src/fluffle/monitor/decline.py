@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.facts.decline import Decline
+from fluffle.aggregator.ledger.facts.decline import MISLEADS, Decline
 from fluffle.base.invocation import to_paste
 
 
@@ -19,6 +19,8 @@ def decline_warning(decline: Decline | None, folder: Path) -> str | None:
     """Returns the warning for a decline; None if there is no decline."""
     if decline is None:
         return None
+    if decline.cause == MISLEADS:
+        return str(decline)
     return f"{decline} The best model: {best_model(folder)}"
 
 

@@ -30,13 +30,14 @@ from fluffle.monitor.decline import decline_in, decline_warning
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
 from fluffle.monitor.participation import participation_rows
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.spread import CLIENT, GLOBAL, PERSONAL
+from fluffle.schemas.spread import CLIENT, GLOBAL, OF_SITES, PERSONAL
 
 _log = logging.getLogger(__name__)
 
 _LINE_EVERY_S = 10.0
 #: Rates are averages over this time, in seconds.
 _WINDOW_S = 15.0
+_AT_SITES = "each site's examples; the values are means over the sites"
 _LACKING = "the global model, in which the weights of weights.keep are untrained"
 
 
@@ -205,6 +206,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         *participation_rows(summary),
         *(readable(summary["metrics"]) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
+        ("measured on", _AT_SITES if summary.get("measured_on") == OF_SITES else None),
         ("warning", decline_warning(decline_in(summary), folder)),
         ("by client", _by_client(summary["by_client"]) if summary.get("by_client") else None),
         ("time", f"{_duration(summary['wall_s'])}, {summary['updates_per_s'] or '–'} updates/s"),

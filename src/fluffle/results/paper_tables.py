@@ -21,11 +21,15 @@ from fluffle.config.differences import shortened, shown
 from fluffle.results.markup import in_latex, in_markdown, unknown_to_latex
 from fluffle.results.variants import CODE_HASH, DATA_HASH
 from fluffle.schemas import UserError
+from fluffle.schemas.criterion import NAMED, SITE_MEAN
+from fluffle.schemas.messages import VALIDATION
 
 _log = logging.getLogger(__name__)
 
 #: The column with the names of settings, if the user gave any.
 NAME = "case"
+#: The column that says what the metrics describe, unless all describe the global model.
+MEASURED_ON = "measured_on"
 _OWN = "personal_accuracy"
 _HEADS = {
     NAME: "",
@@ -102,7 +106,8 @@ def chosen(rows: Sequence[Row], wanted: Sequence[str], settings: Sequence[str]) 
     first = [*(identifying if NAME in there else settings), *(["seed"] if "seed" in there else [])]
     if any(name in (*settings, "run", "seed") for name in wanted):
         first = []
-    return [*first, *wanted]
+    marks = [MEASURED_ON] if MEASURED_ON in there and MEASURED_ON not in wanted else []
+    return [*first, *wanted, *marks]
 
 
 def is_spread(name: str, rows: Sequence[Row]) -> bool:
@@ -252,8 +257,9 @@ def _best(rows: Sequence[Row], name: str, cells: Sequence[Cell]) -> frozenset[in
     target accuracy, only settings that reached the target with every seed are compared.
     """
     is_deviation = name.endswith(("_std", "_spread"))
-    rises = "accuracy" in name and not is_deviation
-    has_best = "accuracy" in name or "loss" in name or name.startswith("target_")
+    metric = name.removeprefix(VALIDATION).removeprefix(SITE_MEAN)
+    rises = NAMED.get(metric, "accuracy" in name and not is_deviation)
+    has_best = metric in NAMED or "accuracy" in name or "loss" in name or name.startswith("target_")
     if not has_best or len(rows) < 2 or "seed" in rows[0]:  # seeds do not compete
         return frozenset()
     is_cost = name.startswith("target_")

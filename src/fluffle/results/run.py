@@ -20,6 +20,7 @@ from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.base.cores import cores
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins.user_code import as_registered, registered
+from fluffle.results.client_results import with_results
 from fluffle.results.frames import frame, update_rows
 from fluffle.results.model import Places, last_stage, plan_of_run, run_model
 from fluffle.schemas import Experiment, Tensors, UserError
@@ -136,13 +137,14 @@ class Run:
 
     @property
     def clients(self) -> pd.DataFrame:
-        """A row for each client: its updates, dropouts, failures and traffic, and the metrics of
-        its last counted training, such as ``personal_accuracy``.
+        """A row for each client: its name, the global model's result on its test examples, such as
+        ``test_accuracy``, its updates, dropouts, failures and traffic, and the metrics of its last
+        counted training, such as ``personal_accuracy``.
 
         Raises: UserError if pandas is not installed.
         """
         with opened(self.folder) as ledger:
-            return frame(client_rows(ledger), "client")
+            return frame(with_results(ledger, client_rows(ledger)), "client")
 
     # ---- its model
 

@@ -23,6 +23,7 @@ from fluffle.helper.service import check_helper_key, own_helper, working
 from fluffle.monitor.display import Display
 from fluffle.monitor.tracking import Tracker, tracked
 from fluffle.plugins.registry import FOLDER, restored
+from fluffle.results.client_results import save_client_results
 from fluffle.results.export import save_models
 from fluffle.results.run_folders import NODE, locked, read_summary
 from fluffle.runner.peak_memory import MemoryWatch
@@ -92,6 +93,8 @@ def run_here(
         if shared is None and _saves_models(run, placement):
             save_models(folder, run.code)
             summary["peak_rss_mb"] = memory.peak_mb
+        if _saves_models(run, placement):
+            save_client_results(folder, run.code, unasked=shared is None)
         shutil.rmtree(folder / NODE, ignore_errors=True)  # only needed to resume
     if virtual is None:
         return summary

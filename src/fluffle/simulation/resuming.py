@@ -23,13 +23,15 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan
+from fluffle.schemas.criterion import Criterion
+from fluffle.schemas.experiment import BY_RESULTS
 from fluffle.simulation.checkpoints import Checkpoint, Unusable
 from fluffle.simulation.recorded import start_over
 
 _log = logging.getLogger(__name__)
 
 #: Keys of [experiment] that only end a run, and never end it earlier if they are raised or removed.
-_LIMITS = ("versions", "max_minutes", "target_accuracy", "patience")
+_LIMITS = ("versions", "max_minutes", *BY_RESULTS)
 
 
 @dataclass(frozen=True)
@@ -150,9 +152,10 @@ def _lowered(checkpoint: Checkpoint, experiment: Experiment) -> str | None:
         return "experiment.versions"
     if now.max_minutes is not None and now.max_minutes * 60 <= checkpoint.about.virtual_s:
         return "experiment.max_minutes"
-    for key in ("target_accuracy", "patience"):
+    for key in BY_RESULTS:
         old = getattr(before, key)
         new = getattr(now, key)
-        if new is not None and (old is None or new < old):
+        falls = key == "target_value" and now.best_by and not Criterion.of(now.best_by).rises
+        if new is not None and (old is None or (new > old if falls else new < old)):
             return f"experiment.{key}"
     return None

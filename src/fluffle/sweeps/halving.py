@@ -312,6 +312,7 @@ def score(folder: Path) -> float | None:
         return None
     with opened(folder) as ledger:
         _, metrics = newest_evaluation(ledger)
+        best_by = ledger.best_by
     if not metrics:
         return None
     if not any(name.startswith(VALIDATION) for name in metrics):
@@ -320,7 +321,7 @@ def score(folder: Path) -> float | None:
             "to compare settings. Add a method validation() to the task, or return "
             "validation_accuracy from evaluate()."
         )
-    found = score_of(metrics)
+    found = score_of(metrics, best_by)
     return found if found is not None and math.isfinite(found) else None
 
 

@@ -28,10 +28,12 @@ from fluffle.base.rows import Row, as_csv, columns, of_one_type
 from fluffle.config.differences import differences, not_defaults
 from fluffle.results import paper_tables
 from fluffle.results.heatmap import describe
-from fluffle.results.paper_tables import NAME
+from fluffle.results.paper_tables import MEASURED_ON, NAME
 from fluffle.results.report.names import check_names, names_of
 from fluffle.results.variants import CODE_HASH, DATA_HASH, variants_of
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.criterion import Criterion
+from fluffle.schemas.spread import OF_GLOBAL
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.sweeps.cell import label_of
 from fluffle.sweeps.plan import is_sweep, load_plan
@@ -59,6 +61,7 @@ _OTHERS = (
     NAME,
     CODE_HASH,
     DATA_HASH,
+    MEASURED_ON,
     "seeds",
     "rejected",
     "time_s",
@@ -78,6 +81,8 @@ class RunResults:
     experiment: Experiment
     #: The seed, the status, the metrics and the costs, by column.
     results: Row
+    #: What the metrics describe, such as the clients' own models.
+    measured_on: str = OF_GLOBAL
 
 
 def run_folders(folders: Sequence[Path]) -> list[Path]:
@@ -105,7 +110,8 @@ def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
     ``accuracy`` and ``loss`` are from test examples. ``time_s`` is virtual or real time. The
     columns ``target_…`` are the costs up to the first evaluation that reaches the accuracy
     ``target``; None if no evaluation reaches it. If the run has validation examples, ``target``
-    applies to the accuracy on them. The run's own target works in the same way. Raises: UserError.
+    applies to the accuracy on them. The run's own target works in the same way. Unless all metrics
+    describe the global model, ``measured_on`` says what they describe. Raises: UserError.
     """
     places = run_folders(folders)
     names = names_of(places)
@@ -116,13 +122,15 @@ def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
     differ = {key: values for key, values in differences(experiments).items() if key in named}
     variants = variants_of({run.folder: run.experiment for run in runs})
     taken = {name for run in runs for name in run.results}
+    is_marked = any(run.measured_on != OF_GLOBAL for run in runs)
     rows = []
     for index, run in enumerate(runs):
         row: Row = {"run": str(run.folder)}
         if names:
             row[NAME] = names.get(run.folder)
         row |= {_short(key, differ, taken): values[index] for key, values in differ.items()}
-        rows.append(row | variants[run.folder] | run.results)
+        mark = {MEASURED_ON: run.measured_on} if is_marked else {}
+        rows.append(row | variants[run.folder] | run.results | mark)
     return rows
 
 
@@ -147,7 +155,7 @@ def over_seeds(rows: Sequence[Row], settings: Sequence[str]) -> list[Row]:
     for row in rows:
         key = json.dumps([row.get(name) for name in settings], sort_keys=True)
         groups.setdefault(key, []).append(row)
-    others = (*_NAMES, *settings, "reached", "stopped_at")
+    others = (*_NAMES, *settings, "reached", "stopped_at", MEASURED_ON)
     numbers = [name for name in columns(rows) if name not in others]
     table = []
     for group in groups.values():
@@ -161,6 +169,8 @@ def over_seeds(rows: Sequence[Row], settings: Sequence[str]) -> list[Row]:
             means["reached"] = sum(row["reached"] for row in group)
         if "stopped_at" in group[0]:  # a halving treats all seeds of a setting alike
             means["stopped_at"] = group[0]["stopped_at"]
+        if MEASURED_ON in group[0]:
+            means[MEASURED_ON] = " and ".join(sorted({row[MEASURED_ON] for row in group}))
         table.append(means)
     return table
 
@@ -270,6 +280,9 @@ def caption_of(rows: Sequence[Row], run: Run, over_seeds: bool = True) -> str:
         facts["max_minutes"] = f"{until.max_minutes:g} {unit}"
     if until.target_accuracy:
         facts["target_accuracy"] = f"stopped at {until.target_accuracy * 100:.4g} % accuracy"
+    if until.best_by and until.target_value is not None and "best_by" not in differ:
+        metric = Criterion.of(until.best_by).name
+        facts["target_value"] = f"stopped at {metric} {until.target_value:g}"
     if differ & {"kind", "alpha"}:
         del facts["partition"]
     shared = ", ".join(text for key, text in facts.items() if key not in differ)
@@ -312,7 +325,7 @@ def _read(folder: Path, target: float | None) -> RunResults:
     result["rejected"] = sum(summary["updates_rejected"].values())
     result["time_s"] = summary["wall_s"]
     result |= {n: value for n, value in last.items() if n.startswith(TRAIN) and n not in result}
-    return RunResults(folder, experiment, result | spent)
+    return RunResults(folder, experiment, result | spent, summary["measured_on"])
 
 
 def _beside_own_columns(metrics: Row) -> Row:

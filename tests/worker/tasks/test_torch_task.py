@@ -236,7 +236,7 @@ MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "must be a function or an object": ({"loss": nn.MSELoss}, {}),
     "loss has no effect": ({"loss": nn.MSELoss(), "step": own_step}, {}),
     "does not depend on a trainable": ({"loss": lambda outputs, y: outputs.detach().sum()}, {}),
-    "metrics must be a dict": ({"metrics": ["accuracy"]}, {}),
+    "metrics must have names": ({"metrics": [0.5]}, {}),
     r"test_torch_task.py, line \d+: ZeroDivisionError": ({"augment": lambda x: 1 / 0}, {}),
     "one of these optimizers of torch.optim": ({}, {"optimizer": "lion"}),
     "beta_1: did you mean betas": ({}, {"optimizer_parameters": {"beta_1": 0.5}}),

@@ -24,10 +24,11 @@ from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
 from fluffle.worker.checks.model_warnings import advise, log
 from fluffle.worker.engines.jax.trainer import JaxTrainer
-from fluffle.worker.tasks.keras.losses import compile_model
+from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import new_model
+from fluffle.worker.training.keras.over_all import try_metrics
 from fluffle.worker.training.keras.variables import has_own
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
     """Try a task on the JAX engine. Raises: UserError; errors of the task."""
     model = new_model(task)
+    over_all = metrics_over_all(task, model)
     advise(task, model, experiment)
     check_last_layer(model)
     for part in ("dataset", "test"):
@@ -50,9 +52,10 @@ def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
             trying(task, partial(check_numbers, task, model, part, _loss_and_gradients))
     if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
         trying(task, partial(doubt, task, model))
+    tried = trying(task, partial(try_metrics, task, model, over_all))
     needs_extras = may_read_extras(experiment.aggregation.strategy, experiment.training)
     if experiment.task.clients and not needs_extras:  # a trace would lack them
-        check_metrics(trainer.trace(), experiment)
+        check_metrics(trainer.trace() | tried, experiment, task)
 
 
 def _loss_and_gradients(

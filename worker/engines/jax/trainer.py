@@ -16,12 +16,14 @@ from functools import cached_property, partial
 from typing import Any, TypeVar
 
 import jax
+import keras
 import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tensors import group, misfit, model_groups, named, spec
-from fluffle.worker.data.structure import mapped
+from fluffle.worker.aliases import Nested
+from fluffle.worker.data.structure import count_of, mapped
 from fluffle.worker.engines.jax.asking import Kind, called
 from fluffle.worker.engines.jax.compiled import Programs
 from fluffle.worker.engines.jax.drawing import Drawing
@@ -49,8 +51,9 @@ from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.algorithms.base import Algorithm, Given, Turn, TurnOf
 from fluffle.worker.training.interface import Job, TrainingResult
-from fluffle.worker.training.keras.building import floats
+from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.local_state import recurrent_states
+from fluffle.worker.training.keras.over_all import Predicted, outputs_of
 from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import values_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
@@ -350,7 +353,31 @@ class JaxTrainer(KerasTrainer):
         found = run(arrays[:cut], others, rows, self._compiled.examples(part))
         return floats(jax.device_get(found))
 
+    def _predictor(self, weights: Tensors) -> Callable[[Nested], Predicted]:
+        seeds = [np.asarray(v.value) for v in self._generators]
+        values = jax.device_put([*(weights[name] for name in self._spec), *seeds, *self._carried])
+
+        def predict(x: Nested) -> Predicted:
+            # Each batch size needs its own program, so examples are repeated to reach few sizes.
+            count = count_of(x)
+            rows = np.arange(rounded(count) if self._padded else count) % count
+            with BUILDING:
+                found = self._predict(values, mapped(lambda array: array[rows], x))
+            cut: Predicted = jax.tree.map(lambda array: np.asarray(array)[:count], found)
+            return cut
+
+        return predict
+
     # ---- what is compiled
+
+    @cached_property
+    def _predict(self) -> Any:
+        def predict(values: list[Any], x: Nested) -> Predicted:
+            held = zip([*self._parameters, *self._others], values, strict=True)
+            with keras.StatelessScope(state_mapping=list(held)):
+                return outputs_of(self.task, self._model, x)
+
+        return jax.jit(predict)
 
     def _program(self) -> Program:
         data = self._compiled.examples("dataset")

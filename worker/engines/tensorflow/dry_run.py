@@ -28,7 +28,7 @@ from fluffle.worker.checks.model_warnings import advise, log
 from fluffle.worker.data.structure import Examples, count_of, mapped, named_leaves
 from fluffle.worker.engines.installed import check_installed
 from fluffle.worker.tasks.keras.clone import batch_of
-from fluffle.worker.tasks.keras.losses import compile_model
+from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
 from fluffle.worker.tasks.keras.weighting import along, weights_of
 from fluffle.worker.tasks.registry import TASKS, trying
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
@@ -56,7 +56,7 @@ def check(task: Task, experiment: Experiment) -> None:
         of_keras(training)
     if experiment.weights is not None or training.algorithm is not None:
         trying(task, lambda: _check_groups(task, experiment))
-    if user_code.is_custom(experiment.task.name):
+    if user_code.is_custom(experiment.task.name) or experiment.experiment.best_by:
         trying(task, lambda: try_out(task, experiment=experiment))
         _tried.add(task)
 
@@ -91,6 +91,7 @@ def try_out(
     from fluffle.worker.engines.tensorflow.gradients import gradients_of
     from fluffle.worker.engines.tensorflow.own_step import NO_STREAM
     from fluffle.worker.training.keras.building import new_model
+    from fluffle.worker.training.keras.over_all import try_metrics
     from fluffle.worker.training.keras.variables import (
         check_model,
         has_own,
@@ -100,6 +101,7 @@ def try_out(
     from fluffle.worker.training.keras.weight_groups import check_travels, travel_of
 
     model = new_model(task)
+    over_all = metrics_over_all(task, model)
     if experiment is not None:
         travel = travel_of(experiment.weights, model)
         check_travels(model, travel, 2 if experiment.aggregation.strategy == "scaffold" else 1)
@@ -126,7 +128,7 @@ def try_out(
             continue
         if own_test and part == "test":
             metrics = _step_itself(model, "test_step", (task.preprocess(x), y))
-            check_metrics(metrics, experiment)
+            check_metrics({**metrics, **try_metrics(task, model, over_all)}, experiment, task)
             return
         with _measured(own_step and model.loss is None), tf.GradientTape() as tape:
             predicted = _predicted(task, model, part, x)
@@ -144,9 +146,10 @@ def try_out(
             gradients_of(tape, loss, parameters)
             _check_weights(task, model, examples, (x, y, predicted))
         check_numbers(task, model, part, _loss_and_gradients)
-    check_metrics(model.get_metrics_result(), experiment)
-    _check_state(model, task.preprocess(x))
     has_test = "test" in parts
+    tried = try_metrics(task, model, over_all) if has_test else {}
+    check_metrics(model.get_metrics_result() | tried, experiment, task)
+    _check_state(model, task.preprocess(x))
     # A sweep warns only once. Workers do not repeat what was said before the run.
     if log.isEnabledFor(logging.WARNING) and (has_test or not task.clients):
         doubt(task, model, has_test)

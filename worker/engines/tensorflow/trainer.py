@@ -20,6 +20,8 @@ from numpy.typing import NDArray
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array, misfit, model_groups, spec
+from fluffle.worker.aliases import Nested
+from fluffle.worker.data.structure import mapped
 from fluffle.worker.engines.tensorflow.batches import Batches, size_of
 from fluffle.worker.engines.tensorflow.epochs import AnyExecution, Epochs
 from fluffle.worker.engines.tensorflow.execution import Execution
@@ -41,6 +43,7 @@ from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, watched
 from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.local_state import forget
+from fluffle.worker.training.keras.over_all import Predicted, outputs_of
 from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import has_own, tables_of, weights_of
 from fluffle.worker.training.keras.weight_groups import named_paths
@@ -205,6 +208,23 @@ class Trainer(KerasTrainer):
         function, execution = self._measuring[part]
         with execution.loop():
             return floats(function(weights, tf.constant(indices)))
+
+    def _predictor(self, weights: Any) -> Callable[[Nested], Predicted]:
+        self._assign(weights)
+
+        def predict(x: Nested) -> Predicted:
+            with BUILDING:  # a batch of another size is traced anew
+                found: Predicted = self._predict(mapped(tf.constant, x))
+            return found
+
+        return predict
+
+    @cached_property
+    def _predict(self) -> Any:
+        def predict(x: Nested) -> Predicted:
+            return outputs_of(self.task, self._model, x)
+
+        return tf.function(predict, autograph=False, reduce_retracing=self._whole is None)
 
     def _named(self, values: list[Any]) -> Tensors:
         """Returns the weights under the names that they have in messages."""

@@ -30,6 +30,7 @@ from fluffle.worker.engines.torch.frozen import changed_frozen, keeping_frozen
 from fluffle.worker.engines.torch.memory import note_training
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
+from fluffle.worker.engines.torch.try_metrics import try_metrics
 from fluffle.worker.engines.torch.understood import check_label, tell_of_label, tell_of_way
 from fluffle.worker.engines.torch.unused_loss import watching_loss
 from fluffle.worker.engines.torch.weights import new_model
@@ -69,9 +70,13 @@ def _try_out(plan: Plan, parts: Sequence[str], experiment: Experiment | None) ->
         check_arrays(part, examples_of(task, part))
         with watching_loss(task) if warns and part == "dataset" else nullcontext():
             metrics = _try_batch(trainer, part)
-        check_metrics(metrics, experiment)
         _warn_of_softmax(trainer, part)
         ways.append(trainer.objective.findings.way)
+        if part == "test":
+            metrics |= try_metrics(trainer, warns)
+            check_metrics(metrics, experiment, task, trainer.objective.ignored)
+        else:
+            check_metrics(metrics, None)
     check_label(task)
     with seeded(trainer.plan.seed):
         trainer.order.drawn()

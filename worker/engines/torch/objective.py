@@ -18,9 +18,13 @@ from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import TorchBatch, Way, as_given, given_targets
 from fluffle.worker.engines.torch.earlier_form import Caller, Compared
 from fluffle.worker.engines.torch.means import Mean
-from fluffle.worker.engines.torch.members import moved
+from fluffle.worker.engines.torch.metrics import Metrics, Updating, framework_on
+from fluffle.worker.engines.torch.predictions import of_own_loss
 from fluffle.worker.engines.torch.targets import IGNORED, Targets
+from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.watching import Divisors
+from fluffle.worker.metrics.predictions import Predictions, of_classes, of_labels
+from fluffle.worker.metrics.tally import Tally
 from fluffle.worker.tasks.torch.task import Measure, TorchTask, has_step
 
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -60,8 +64,8 @@ class Objective:
         self._device = device
         self._loss = _loss_of(task, device)
         self._kind = _kind_of(self._loss)
-        self._metrics = {name: moved(one, device) for name, one in (task.metrics or {}).items()}
         self._caller = Caller(task)
+        self.metrics = Metrics.of(task.metrics, device)
         #: The trainer sets these before each training and each evaluation.
         self.findings = Findings()
         #: How many batches this training has had.
@@ -213,7 +217,7 @@ class Objective:
         if self._task.metrics is None:
             accuracy = self._accuracy(outputs, y, size)
             return means if accuracy is None else means | {"accuracy": accuracy}
-        if outputs is None and self._task.metrics:
+        if outputs is None and any(self.metrics):
             if self._model.training:  # a detector has outputs only in evaluations
                 return means
             raise UserError(
@@ -222,10 +226,50 @@ class Objective:
         weight = size if targets is None else size * targets.counted().any()
         plain = Compared(self._given_outputs, given_targets(batch))
         with torch.no_grad():
-            for name, metric in self._metrics.items():
-                call = self._call(f"the metric {name}", metric, plain, Compared(outputs, y))
-                means[name] = Mean(blamed(f"the metric {name} failed", self._task, call), weight)
+            for name, metric in self.metrics.of_batch.items():
+                if callable(metric):
+                    means[name] = Mean(self.metric_of(name, plain, Compared(outputs, y)), weight)
+                elif (accuracy := self._accuracy(outputs, y, size)) is not None:
+                    means[name] = accuracy
+                else:
+                    raise UserError(
+                        "the loss does not show that the outputs are classes, so Fluffle has no "
+                        "'accuracy' for this task. Give metrics a function of a batch instead."
+                    )
         return means
+
+    def metric_of(self, name: str, plain: Compared, fitted: Compared | None = None) -> Any:
+        """Returns the value of a metric of a batch. Raises: UserError."""
+        fitted = fitted or plain._replace(y=self._fitted(plain.y, plain.outputs))
+        call = self._call(f"the metric {name}", self.metrics.of_batch[name], plain, fitted)
+        return blamed(f"the metric {name} failed", self._task, call)
+
+    def tally_of(self, metrics: Mapping[str, Any]) -> Tally:
+        """Returns new counts for these metrics over all examples. Raises: UserError."""
+        return Tally(metrics, framework_on(self._device))
+
+    def count(self, tally: Tally, batch: TorchBatch, size: int, loss: torch.Tensor) -> None:
+        """Add the batch whose loss was computed last. Raises: UserError."""
+        if tally.is_idle or self.outputs is None:
+            return
+        plain = Compared(self._given_outputs, given_targets(batch))
+        fitted = Compared(self.outputs, self._fitted(batch.y, self.outputs))
+
+        def updating(name: str, update: Callable[[Any, Any], None]) -> None:
+            self._call(f"the metric {name}", Updating(update), plain, fitted)()
+
+        with torch.no_grad():
+            tally.add(*plain, size, partial(self._predictions, *fitted, loss), updating)
+
+    def _predictions(self, outputs: Nested, y: Nested, loss: torch.Tensor) -> Predictions:
+        if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
+            raise UserError("it needs one tensor of outputs and one of targets")
+        if (threshold := _THRESHOLDS.get(self._kind)) is not None:
+            return of_labels(view_of(outputs), view_of(y), are_logits=threshold == 0)
+        if self.takes_classes:
+            return of_classes(view_of(outputs), view_of(y), True, 1, self.ignored)
+        has_classes = self.has_classes and not self.has_step
+        return of_own_loss(outputs, y, float(loss), self.ignored, has_classes)
 
     def _targets(self, y: Nested) -> Targets | None:
         """Returns the targets that the loss has compared, or None if they are not classes."""
@@ -365,15 +409,10 @@ def _loss_of(task: TorchTask, device: torch.device) -> Measure:
 def _check(task: TorchTask) -> None:
     """Raises: UserError for attributes of the task that would fail or have no effect."""
     loss: Any = task.loss
-    metrics: Any = task.metrics
     if inspect.isclass(loss) or not (loss is None or callable(loss)):
         raise UserError(f"loss = {loss!r} must be a function or an object, such as nn.MSELoss()")
     if loss is not None and has_step(task) and not inspect.ismethod(task.step):  # it has no self
         raise UserError("step() computes the loss, so loss has no effect. Remove one of them.")
-    if metrics is not None and not (
-        isinstance(metrics, Mapping) and all(map(callable, metrics.values()))
-    ):
-        raise UserError("metrics must be a dict of functions, such as {'mae': F.l1_loss}")
     if task.mixed_precision not in (None, *_HALF):
         raise UserError(
             f"mixed_precision = {task.mixed_precision!r} must be 'bfloat16' or 'float16'"

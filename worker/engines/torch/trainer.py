@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from typing import Any
@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.generators import seeded
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.spread import MEASURES
 from fluffle.schemas.tensors import Array, group, misfit, spec
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.data.structure import labels_of
@@ -146,6 +147,7 @@ class TorchTrainer(ModelTrainer):
         context = self._context(whole, given)
         batches = self.prepared("dataset", training=True)
         means = Means()
+        tally = self.objective.tally_of(self.objective.metrics.of_training)
 
         def run_epochs() -> bool:
             """Returns whether the training was not stopped."""
@@ -157,6 +159,7 @@ class TorchTrainer(ModelTrainer):
                         loss = self._step(batch, size, context)
                         if is_last:
                             means.add(self.objective.measured(batch, size, loss))
+                            self.objective.count(tally, batch, size, loss)
             return True
 
         with seeded(int(rng.integers(2**63))), torch.enable_grad():
@@ -165,7 +168,8 @@ class TorchTrainer(ModelTrainer):
             with keeping_frozen(self.model) if self.objective.has_step else nullcontext():
                 if not trying(self.task, run_epochs):
                     raise TrainingStopped
-        metrics = means.values()
+            of_all = tally.values()
+        metrics = means.values() | of_all
         self._check_inputs("dataset", indices, metrics)
         state = self._optimizer.kept(purpose)
         return TrainingResult(self.weights.read(), len(indices), metrics, state=state)
@@ -270,19 +274,32 @@ class TorchTrainer(ModelTrainer):
 
     @naming_remedies()
     def _measure(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
+        over_all = self.objective.metrics.over_all
+        needed = {name: over_all[name] for name in MEASURES if name in over_all}
+        return self.measure(needed, weights, part, indices)
+
+    def _measure_all(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
+        return self.measure(self.objective.metrics.over_all, weights, part, indices)
+
+    def measure(
+        self, over_all: Mapping[str, Any], weights: Tensors, part: str, indices: Indices
+    ) -> dict[str, float]:
+        """Returns the loss, the metrics of a batch, and these metrics over all examples."""
         use_one_core()
         batches = self.prepared(part, training=False)
         means = Means()
+        tally = self.objective.tally_of(over_all)
 
         def measure() -> None:
             for size, batch, loss in self._evaluating(batches, indices):
                 means.add(self.objective.measured(batch, size, loss))
+                self.objective.count(tally, batch, size, loss)
 
         with seeded(self.plan.seed), torch.no_grad():
             if weights is not self._evaluated:  # by client, one model is measured many times
                 self._load(weights, training=False)
             trying(self.task, measure)
-        return means.values()
+            return means.values() | tally.values()
 
     def _evaluating(
         self, batches: Batches, indices: Indices

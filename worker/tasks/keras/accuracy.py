@@ -54,6 +54,17 @@ def has_several_labels(task: Task, model: keras.Model) -> bool:
     return getattr(activation, "__name__", "") == "sigmoid"
 
 
+def has_class_numbers(task: Task, model: keras.Model) -> bool:
+    """Returns whether the model has an output for each class, and a target is a class's number."""
+    if _outputs(model) in (None, 1):
+        return False
+    for part in ("dataset", "test"):
+        with suppress(Exception):  # as in ``has_several_labels``
+            shape = np.shape(examples_of(task, part).y)
+            return len(shape) < len(model.output_shape) or shape[-1] == 1
+    return False
+
+
 def _outputs(model: keras.Model) -> int | None:
     """Returns the size of the last axis of the model's only output, or None if it is unknown."""
     shape = getattr(model, "output_shape", None)

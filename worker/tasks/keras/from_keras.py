@@ -29,6 +29,7 @@ def keras_task(
     train: Pair,
     test: Pair,
     *,
+    metrics: Sequence[Any] | None = None,
     owners: Sequence[int] | NDArray[Any] | None = None,
     class_weight: Mapping[int, float] | None = None,
     sample_weight: Sequence[float] | NDArray[Any] | None = None,
@@ -45,6 +46,7 @@ def keras_task(
         ``train`` and ``test`` can also come from a reader such as ``read_csv``. If the reader gets
         ``client=``, each client in the file becomes a client of the run, unless ``partition`` or
         ``clients`` is set.
+    metrics: as in ``Task``, such as ``["accuracy", "f1"]``. Default: those of ``compile``.
     owners: the owner of each training example, 0, 1, 2, …, for ``partition="natural"``.
     class_weight, sample_weight: the weights of examples in the training loss, as in ``fit``.
     Raises: UserError for a model of another framework. If the model cannot be copied, the
@@ -86,6 +88,7 @@ def keras_task(
         "make_model": staticmethod(model) if inspect.isfunction(model) else None,
         "dataset": lambda self: _prepared(self, model, train, "dataset()"),
         "test": lambda self: _prepared(self, model, test, "test()"),
+        "metrics": metrics,
         "class_weight": class_weight,
         "given_examples": {"dataset()": train, "test()": test},  # see ``pickling``
     }

@@ -12,11 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.base.errors import nearest, printable
 from fluffle.schemas import UserError
+from fluffle.schemas.criterion import NAMED
 from fluffle.worker.aliases import LossOrMetric
 from fluffle.worker.keras_internals import compiled_with
+from fluffle.worker.metrics.kinds import by_name, is_over_all
 from fluffle.worker.tasks.keras.accuracy import (
     binary_accuracy,
     default_accuracy,
+    has_class_numbers,
     has_several_labels,
 )
 
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
 _SHORT = ("accuracy", "acc", "crossentropy", "ce")
 #: Names of metrics that Fluffle reports as ``accuracy``.
 _ACCURACIES = ("acc", "sparse_categorical_accuracy", "categorical_accuracy", "binary_accuracy")
+#: The named metrics that Keras has, too.
+_OF_KERAS = ("auc", "precision", "recall")
 
 
 def compile_model(
@@ -44,12 +49,11 @@ def compile_model(
     import keras
 
     loss = loss_of(task, model)
-    metrics = _said(task, model, "metrics")
-    if metrics is None:
-        metrics = (default_accuracy(loss, model),) if "crossentropy" in _kind(loss) else ()
-    if isinstance(metrics, str) or not hasattr(metrics, "__iter__"):
-        metrics = (metrics,)
-    if re.search("binary(focal)?crossentropy|^bce$", _kind(loss)):
+    metrics = metrics_of(task, model)
+    if over_all := [*metrics_over_all(task, model).values()]:
+        kept = also_compiled(task, model)
+        metrics = [one for one in metrics if one not in over_all or one in kept]
+    if is_binary(loss):
         metrics = _each(partial(_for_binary_loss, task, model, loss), metrics)
     # If the model is already compiled, call Keras's own compile(). The model may have its own
     # compile(), which takes other arguments. All other changes that the model's own compile() has
@@ -62,6 +66,47 @@ def compile_model(
         # With an empty list of metrics, Keras would need a target for each output.
         **{"weighted_metrics" if weighted else "metrics": _each(_Metrics().made, metrics) or None},
     )
+
+
+def metrics_of(task: Task, model: keras.Model) -> Any:
+    """Returns the task's metrics, as a list or a tuple, or as a dict by output."""
+    metrics = _said(task, model, "metrics")
+    if metrics is None:
+        loss = loss_of(task, model)
+        return (default_accuracy(loss, model),) if "crossentropy" in _kind(loss) else ()
+    is_one = isinstance(metrics, str) or not hasattr(metrics, "__iter__")
+    return (metrics,) if is_one else metrics
+
+
+def metrics_over_all(task: Task, model: keras.Model) -> dict[str, Any]:
+    """Returns the metrics that Fluffle computes over all examples, by name. Raises: UserError."""
+    metrics = _said(task, model, "metrics")
+    if not isinstance(metrics, list | tuple):
+        metrics = (metrics,)
+    # For several outputs, Keras takes a name as the metric of one output.
+    has_several = len(getattr(model, "outputs", None) or ()) > 1
+    found = [one for one in metrics if is_over_all(one) and not (has_several and one in _OF_KERAS)]
+    return by_name(found)
+
+
+def also_compiled(task: Task, model: keras.Model) -> tuple[str, ...]:
+    """Returns the named metrics for which trainings report Keras's own metric. Those take neither
+    logits nor the numbers of classes.
+    """
+    loss = loss_of(task, model)
+    if getattr(loss, "from_logits", False) or "sparse" in _kind(loss):
+        return ()
+    return () if not is_crossentropy(loss) and has_class_numbers(task, model) else _OF_KERAS
+
+
+def is_crossentropy(loss: LossOrMetric) -> bool:
+    """Returns whether this is one of the cross-entropies."""
+    return "crossentropy" in _kind(loss) or is_binary(loss)
+
+
+def is_binary(loss: LossOrMetric) -> bool:
+    """Returns whether this is a cross-entropy of yes-or-no labels."""
+    return re.search("binary(focal)?crossentropy|^bce$", _kind(loss)) is not None
 
 
 def _for_binary_loss(
@@ -136,6 +181,11 @@ class _Metrics:
             return self._named(metric())
         if isinstance(metric, keras.metrics.Metric):
             return self._named(_copy_of(metric))
+        if is_over_all(metric) and metric not in _OF_KERAS:
+            raise UserError(
+                "a metric over all examples must be an entry of the list metrics, and not of a "
+                "dict or an inner list"
+            )
         if metric is None or metric in _SHORT:
             return metric
         return _known(metric, "metric", keras.metrics.get, keras.metrics)
@@ -176,7 +226,7 @@ def _known(what: Any, kind: str, get: Any, module: Any) -> Any:
     try:
         get(what)
     except ValueError:
-        near = nearest(what, [*vars(module), *_SHORT])
+        near = nearest(what, [*vars(module), *_SHORT, *(NAMED if kind == "metric" else ())])
         meant = f"did you mean {near!r}?" if near else "https://keras.io/api lists all"
         raise UserError(f"Keras has no {kind} {what!r}: {meant}") from None
     return what

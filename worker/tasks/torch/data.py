@@ -208,6 +208,7 @@ def _joined(parts: Mapping[str, Part], source: str) -> Part:
     note(Origin(classes=_common_classes(parts, source), columns=columns_of(first.y)), examples["y"])
     sizes = [count_of(part.examples.y) for part in parts.values()]
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
+    note(Origin(clients=tuple(parts)), owners)
     joined = Part(Examples(**examples), owners=owners, clients=tuple(parts))
     if not datasets:
         return replace(joined, is_of_tensors=all(one.is_of_tensors for one in parts.values()))

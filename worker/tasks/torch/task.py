@@ -24,6 +24,7 @@ from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import Nested, Tensor
+from fluffle.worker.data.origins import Origin, note
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
 from fluffle.worker.tasks.torch.description import described, is_module
@@ -62,9 +63,10 @@ class TorchTask(Task):
 
     #: ``loss(outputs, y)``, such as ``nn.MSELoss()``. None: the cross-entropy of logits.
     loss: Measure | None = None
-    #: Functions ``metric(outputs, y)`` by name. Each returns its mean over the batch. None: the
-    #: accuracy, if the targets are classes.
-    metrics: Mapping[str, Measure] | None = None  # type: ignore[assignment]
+    #: A list, or a dict by name. A metric is a name such as "auc", an object with ``update`` and
+    #: ``compute``, the result of ``over_all``, or a function ``metric(outputs, y)`` that returns
+    #: its mean over the batch. None: the accuracy, if the targets are classes.
+    metrics: Mapping[str, Any] | Sequence[Any] | None = None  # type: ignore[assignment]
     #: The dtype in which ``torch.autocast`` computes. With float16, the loss is scaled.
     mixed_precision: Precision | None = None
     _fluffle_loading: ClassVar[Loading] = Loading()
@@ -198,7 +200,7 @@ def torch_task(
     test: Any,
     *,
     loss: Measure | None = None,
-    metrics: Mapping[str, Measure] | None = None,
+    metrics: Mapping[str, Any] | Sequence[Any] | None = None,
     step: Callable[[nn.Module, Any], Any] | None = None,
     augment: Callable[[Any], Any] | None = None,
     preprocess: Callable[[Any], Any] | None = None,
@@ -265,6 +267,7 @@ def torch_task(
     own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}
     if owners is not None:
         names, numbers = np.unique(np.asarray(owners), return_inverse=True)
+        note(Origin(clients=tuple(map(str, names))), numbers)
         own |= {"owners": lambda self: numbers, "test_owners": lambda self: None}
         own |= {"is_natural": False, "clients_of_data": len(names)}
     elif clients := clients_of(train):

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
+from typing import Any
 
 from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.tensors import spec
+from fluffle.worker.aliases import Nested
+from fluffle.worker.tasks.by_client import Indices
+from fluffle.worker.tasks.keras.losses import metrics_over_all
 from fluffle.worker.training.keras.building import new_model, seeded
 from fluffle.worker.training.keras.local_state import fixed_batch, read_statistics
+from fluffle.worker.training.keras.over_all import Predicted, batches_of, measure_over_all
 from fluffle.worker.training.keras.variables import (
     check_model,
     generators_of,
@@ -27,6 +33,8 @@ class KerasTrainer(ModelTrainer):
         with seeded(plan.seed):
             self._model = model = new_model(self.task)
         self._travel = travel_of(plan.weights, model)
+        # Compiling replaces the metrics that model() has given to compile.
+        self._over_all = metrics_over_all(self.task, model)
         self._compile()
         check_model(model)
         read_statistics(model)
@@ -41,6 +49,20 @@ class KerasTrainer(ModelTrainer):
         """Compile the model with the task's loss and metrics. Raises: UserError if the engine does
         not support the model.
         """
+
+    @abstractmethod
+    def _predictor(self, weights: Any) -> Callable[[Nested], Predicted]:
+        """Returns a function that applies these weights to the batches of one evaluation."""
+
+    def _measure_all(self, weights: Any, part: str, indices: Indices) -> dict[str, float]:
+        metrics = self._measure(weights, part, indices)
+        if not self._over_all:
+            return metrics
+        batches = batches_of(indices, self._whole)
+        predict = self._predictor(weights)
+        return metrics | measure_over_all(
+            self._over_all, self.task, self._model, part, batches, predict
+        )
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0, which depend only on the plan's seed."""

@@ -27,7 +27,7 @@ from fluffle.results.report.data import Floats, RunData
 from fluffle.results.report.series import Series, are_groups, series_of
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.spread import CLIENT, GLOBAL, PERSONAL
+from fluffle.schemas.spread import CLIENT, GLOBAL, MEASURES, PERSONAL
 
 X = Callable[[RunData], Floats]
 #: Metrics in percent, which may have a target.
@@ -38,8 +38,6 @@ _BY_CLIENT = {
     f"{CLIENT}accuracy_worst": "accuracy of the\nworst client",
     f"{CLIENT}accuracy_std": "standard deviation\nbetween clients",
 }
-#: With at least this many evaluations, the axis leaves out the lowest tenth of the values.
-_MANY = 10
 #: The largest number of panels. Metrics without a panel are only in the table.
 _PANELS = 3
 #: With more series than this, bars at the markers show the spread, because bands would merge.
@@ -122,7 +120,16 @@ def curves_in(runs: Sequence[RunData]) -> list[str]:
 def metric_label(name: str) -> str:
     """Returns a metric's name for axes and tables, with "test" if measured on test examples."""
     part = "" if name.startswith((VALIDATION, CLIENT, PERSONAL, GLOBAL, TRAIN)) else "test "
-    return part + name.replace("_", " ")
+    # A client's AUC is true, but their mean is not the AUC of all training examples.
+    is_mean = name.startswith(TRAIN) and name.removeprefix(TRAIN) not in MEASURES
+    return ("clients' mean " if is_mean else part) + name.replace("_", " ")
+
+
+def marked_labels(series: Sequence[Series]) -> list[str]:
+    """Returns the labels. If metrics describe different things, each label says which."""
+    if len({one.first.measured_on for one in series}) < 2:
+        return [one.label for one in series]
+    return [f"{one.label} ({one.first.measured_on})" for one in series]
 
 
 class Band(NamedTuple):
@@ -166,9 +173,11 @@ def ends(series: Series, x_of: X, name: str) -> tuple[Floats, Floats]:
 
 def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Figure:
     series = series_of(runs)
-    labels = [one.label for one in series]
+    labels = marked_labels(series)
     if len({len(one.runs) for one in series}) > 1:
-        labels = [f"{one.label} ({len(one.runs)} seeds)" for one in series]
+        labels = [
+            f"{label} ({len(one.runs)} seeds)" for label, one in zip(labels, series, strict=True)
+        ]
     shown = labels if len(series) > 1 or are_groups(series) else []
     figure = style.NotebookFigure(
         figsize=(style.COLUMN, 0.35 + 1.75 * len(names)), layout="constrained"
@@ -199,9 +208,9 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
         axes.set_xlim(left=0)
         axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10]))
         axes.xaxis.set_major_formatter(style.PLAIN)
-        _scale(axes, name, np.concatenate(drawn), target)
         if name in ACCURACIES and target is not None:
             _mark(axes, target)
+        _scale(axes, name, np.concatenate(drawn))
     panels[-1].set_xlabel(x_label)
     if shown:
         style.legend_above(figure, shown, style.samples(len(series)))
@@ -248,8 +257,8 @@ def _mark(axes: Axes, target: float) -> None:
     )
 
 
-def _scale(axes: Axes, name: str, values: Floats, target: float | None) -> None:
-    """Scale the axis to the range in which runs differ, because their first steps look alike."""
+def _scale(axes: Axes, name: str, values: Floats) -> None:
+    """Scale the axis, so that it shows all values."""
     values = values[np.isfinite(values)]
     if not len(values):
         return
@@ -258,12 +267,7 @@ def _scale(axes: Axes, name: str, values: Floats, target: float | None) -> None:
             axes.set_yscale("log")
             axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
             axes.yaxis.set_minor_locator(NullLocator())
-    elif name in ACCURACIES and len(values) >= _MANY:
-        low = float(np.percentile(values, 10))
-        top = max(float(values.max()), target or 0.0)
-        bottom = max(0.0, low - (top - low) * 0.1)
-        axes.set_ylim(bottom * 100, (top * 1.1 - low * 0.1) * 100)
-    if name in ACCURACIES:
+    elif name in ACCURACIES and 0 <= values.min() <= values.max() <= 1:
         low, high = axes.get_ylim()
         axes.set_ylim(max(0.0, low), min(high, 100 + (100 - low) * 0.02))
     axes.yaxis.set_major_formatter(style.PLAIN)

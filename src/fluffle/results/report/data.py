@@ -23,15 +23,16 @@ from fluffle.aggregator.ledger.facts.privacy import epsilons, privacy_of
 from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
-from fluffle.aggregator.ledger.view import facts, opened, updates
+from fluffle.aggregator.ledger.view import facts, measured_on, opened, updates
 from fluffle.base.rows import columns
 from fluffle.monitor.decline import decline_warning
 from fluffle.results.export import CONFUSION
 from fluffle.results.report.names import names_of
 from fluffle.results.variants import variants_of
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.criterion import SITE_MEAN, Criterion
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.spread import CLIENT, MEASURES
+from fluffle.schemas.spread import CLIENT, GLOBAL, MEASURES, OF_GLOBAL
 
 _log = logging.getLogger(__name__)
 
@@ -62,6 +63,8 @@ class Evaluations:
     metrics: Mapping[str, Floats]
     #: The names of the metrics that come from the clients' updates. They are shown on request.
     of_updates: frozenset[str] = frozenset()
+    #: ``experiment.best_by``; None if the experiment leaves it open.
+    criterion: Criterion | None = None
 
     def of(self, name: str) -> Floats:
         """Returns the values of a metric; NaN if the task does not have it."""
@@ -84,14 +87,23 @@ class Evaluations:
 
     @property
     def names(self) -> list[str]:
-        """The names of the measured metrics: first the metrics on validation examples, then the
-        test metrics with more than one measurement, then the others.
+        """The names of the measured metrics: first that of ``best_by``, then those on validation
+        examples, then the test metrics with more than one measurement, then the others.
         """
         found = [n for n in ("accuracy", "loss", *self.others) if self.count(n)]
         first = {f"{VALIDATION}accuracy", f"{VALIDATION}loss"}
-        if first.isdisjoint(found):
-            return found
-        return sorted(found, key=lambda n: 0 if n in first else 1 + (self.count(n) == 1))
+        if not first.isdisjoint(found):
+            found.sort(key=lambda n: 0 if n in first else 1 + (self.count(n) == 1))
+        return sorted(found, key=lambda n: n != self.chosen)
+
+    @property
+    def chosen(self) -> str | None:
+        """The name under which the metric of ``best_by`` was measured; None without this key."""
+        if self.criterion is None:
+            return None
+        sources = (VALIDATION, GLOBAL + VALIDATION, "", SITE_MEAN)
+        names = [source + self.criterion.name for source in sources]
+        return next((name for name in names if self.count(name)), None)
 
     @property
     def decisive(self) -> Floats:
@@ -167,6 +179,8 @@ class RunData:
     site_results: Mapping[str, Sequence[SiteResult]] = field(default_factory=dict)
     #: The hash of the code or the data, if other runs of the report differ in it; otherwise empty.
     variant: str = ""
+    #: What the metrics describe, such as the clients' own models.
+    measured_on: str = OF_GLOBAL
 
     @property
     def clock(self) -> str:
@@ -222,6 +236,7 @@ def read_run(folder: Path, label: str) -> RunData:
             turns=_turns(folder / "events.jsonl", now.elapsed_s),
             warning=decline_warning(decline_of(ledger), folder),
             sites=now.sites,
+            measured_on=measured_on(ledger, now),
             site_results={s.name: ledger.site_results(s.name, now.version) for s in now.sites},
         )
 
@@ -249,7 +264,9 @@ def _evaluations(ledger: LedgerReader) -> Evaluations:
     rows = by_version.values()
     metrics = {n: np.array([row.get(n, np.nan) for row in rows], float) for n in columns(rows)}
     of_updates = frozenset(metrics) - {*MEASURES, *columns(stored.values())}
-    return Evaluations(np.array([*by_version], np.int64), metrics, of_updates)
+    best_by = ledger.best_by
+    criterion = None if best_by is None else Criterion.of(best_by)
+    return Evaluations(np.array([*by_version], np.int64), metrics, of_updates, criterion)
 
 
 def _updates(ledger: LedgerReader) -> UpdateArrays:

@@ -20,7 +20,16 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from fluffle.results.report.costs import target_of
-from fluffle.results.report.curves import ACCURACIES, AXES, X, band, curves_in, ends, metric_label
+from fluffle.results.report.curves import (
+    ACCURACIES,
+    AXES,
+    X,
+    band,
+    curves_in,
+    ends,
+    marked_labels,
+    metric_label,
+)
 from fluffle.results.report.data import RunData
 from fluffle.results.report.series import Series, series_of
 from fluffle.results.report.style import GRID, INK, LINES, MUTED, colour, line
@@ -77,16 +86,17 @@ def _plots(runs: Sequence[RunData], series: Sequence[Series], metrics: Sequence[
 
 def _names(series: Sequence[Series], drawn: list[list[Any]], width: int) -> Any:
     """Returns the legend, as a separate plot: a click on a name affects all plots."""
-    columns = max(1, width // (max(len(one.label) for one in series) * _LETTER + _SAMPLE))
+    labels = marked_labels(series)
+    columns = max(1, width // (max(map(len, labels)) * _LETTER + _SAMPLE))
     height = -(-len(series) // columns) * _ROW + _ROW // 2
     ranges: Any = {"x_range": Range1d(), "y_range": Range1d()}
     plot = figure(width=width, height=height, tools="", toolbar_location=None, **ranges)
     plot.axis.visible = plot.grid.visible = False
     plot.outline_line_color = None
     items = []
-    for index, (one, renderers) in enumerate(zip(series, drawn, strict=True)):
+    for index, (label, renderers) in enumerate(zip(labels, drawn, strict=True)):
         sample: Any = plot.line([np.nan], [np.nan], **_look(index))
-        items.append(LegendItem(label={"value": one.label}, renderers=[sample, *renderers]))
+        items.append(LegendItem(label={"value": label}, renderers=[sample, *renderers]))
     look: Any = {"border_line_color": None, "location": "top_left", "margin": 0}
     plot.add_layout(Legend(items=items, click_policy="hide", ncols=columns, **look))
     return plot

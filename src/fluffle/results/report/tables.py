@@ -16,12 +16,12 @@ from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
 from fluffle.results.report.comparison import last_measured, main_metric, paired
 from fluffle.results.report.costs import Costs, common_currency, reached, spent, target_of
-from fluffle.results.report.curves import ACCURACIES, metric_label
+from fluffle.results.report.curves import ACCURACIES, marked_labels, metric_label
 from fluffle.results.report.data import RunData
 from fluffle.results.report.series import Series, are_groups, differing, series_of
 from fluffle.results.report.style import digits
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.spread import GLOBAL
+from fluffle.schemas.spread import GLOBAL, OF_GLOBAL
 
 #: A name, then a cell for each series: its text, and its ratio to the first series.
 Row = tuple[str, list[tuple[str, str]]]
@@ -33,14 +33,17 @@ Form = Callable[[float, float | None], str]
 def facts(runs: list[RunData]) -> dict[str, list[str]]:
     """Returns the runs' settings and results as rows: a name, then a cell for each series."""
     series = series_of(runs)
+    is_marked = any(run.measured_on != OF_GLOBAL for run in runs)
     rows: dict[str, Callable[[Series], str]] = {
         "strategy": _same(_strategy),
         "task": _same(
             lambda run: f"{run.experiment.task.name}, {run.experiment.everybody:,} clients"
         ),
         "status": _statuses,
+        **({"measured on": _same(lambda run: run.measured_on)} if is_marked else {}),
         "test accuracy at the end": _last("accuracy", _percents),
         _best_of(runs): _mean(_best, _percents),
+        **_chosen(runs),
         **_others(runs),
         "without the weights that clients keep": _last(f"{GLOBAL}accuracy", _percents),
         "accuracy of the worst client": _last("client_accuracy_worst", _percents),
@@ -132,19 +135,19 @@ def comparison(runs: list[RunData]) -> tuple[str, list[tuple[str, str, str, str]
         return metric, []
     by, unit = (100, " points") if metric == "accuracy" else (1, "")
     rows = []
-    for other in series[1:]:
+    for other, label in zip(series[1:], marked_labels(series)[1:], strict=True):
         try:
             found = paired(series[0], other, metric)
         except ModuleNotFoundError:
             return metric, []
         if found is None:
-            rows.append((other.label, "–", "–", "fewer than two common seeds"))
+            rows.append((label, "–", "–", "fewer than two common seeds"))
             continue
         value, half, p, seeds = found
         value = value * by
         half = half * by
         sure = f"{value:+.3g}{unit} [{value - half:+.3g}, {value + half:+.3g}]"
-        rows.append((other.label, sure, "below 0.001" if p < 0.001 else f"{p:.2g}", str(seeds)))
+        rows.append((label, sure, "below 0.001" if p < 0.001 else f"{p:.2g}", str(seeds)))
     return metric, rows
 
 
@@ -254,6 +257,21 @@ def _at_target(run: RunData, target: float) -> Costs | None:
     return None if version is None else spent(run, version)
 
 
+def _chosen(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
+    """Returns the best value of each metric that a run's ``best_by`` names."""
+
+    def best(name: str, rises: bool, run: RunData) -> float | None:
+        _, values = run.evaluations.measured(name)
+        return float(values.max() if rises else values.min()) if len(values) else None
+
+    return {
+        f"best {metric_label(name)}": _mean(partial(best, name, criterion.rises), _digits)
+        for run in runs
+        if (criterion := run.evaluations.criterion) and (name := run.evaluations.chosen)
+        if name not in ACCURACIES
+    }
+
+
 def _best_of(runs: list[RunData]) -> str:
     """Returns the name of the value that ``_best`` returns."""
     on_validation = [f"{VALIDATION}accuracy" in run.evaluations.metrics for run in runs]
@@ -262,7 +280,7 @@ def _best_of(runs: list[RunData]) -> str:
 
 
 def _best(run: RunData) -> float | None:
-    """Returns the best accuracy, by the metric that also selects ``best.keras``."""
+    """Returns the best accuracy, which by default selects ``best.keras``."""
     measured = run.evaluations.decisive[np.isfinite(run.evaluations.decisive)]
     return float(measured.max()) if len(measured) else None
 

@@ -1,0 +1,60 @@
+"""The metric by which versions are compared, and its direction."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+#: The metrics over all examples that a task can name, and whether a higher value is better.
+NAMED = {
+    "auc": True,
+    "f1": True,
+    "balanced_accuracy": True,
+    "precision": True,
+    "recall": True,
+    "perplexity": False,
+}
+#: Whether a higher value is better, for all metrics whose direction is known.
+RISES = {"accuracy": True, "loss": False, **NAMED}
+#: The beginning of the name of a named metric's mean over sites, which is not the metric itself.
+SITE_MEAN = "site_mean_"
+_DIRECTIONS = {"highest": True, "lowest": False}
+
+
+class Criterion(NamedTuple):
+    """A metric's name, and whether a higher value is better."""
+
+    name: str
+    rises: bool
+
+    @classmethod
+    def of(cls, text: str) -> Criterion:
+        """Read the value of ``experiment.best_by``. Raises: ValueError.
+
+        >>> Criterion.of("auc"), Criterion.of("lowest mae")
+        (Criterion(name='auc', rises=True), Criterion(name='mae', rises=False))
+        """
+        direction, _, name = text.partition(" ")
+        if direction in _DIRECTIONS and name:
+            return cls(name, _DIRECTIONS[direction])
+        if text in RISES:
+            return cls(text, RISES[text])
+        raise ValueError(
+            f"say which values of {text!r} are best: write 'highest NAME' or 'lowest NAME', with "
+            f"the metric's name. Only these need no direction: {', '.join(RISES)}"
+        )
+
+    def value_in(self, metrics: Mapping[str, float]) -> float | None:
+        """Returns the metric's value, or its mean over sites; None if it was not measured."""
+        return metrics.get(self.name, metrics.get(SITE_MEAN + self.name))
+
+    def score(self, value: float) -> float:
+        """Returns a number that is larger for better values. For a score, returns the value."""
+        return value if self.rises else -value
+
+
+def criterion_of(best_by: str | None, metrics: Mapping[str, object]) -> Criterion:
+    """Returns what decides among evaluations with these metrics: ``experiment.best_by``, or else
+    the accuracy, or else the loss.
+    """
+    return Criterion.of(best_by or ("accuracy" if "accuracy" in metrics else "loss"))

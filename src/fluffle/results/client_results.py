@@ -1,0 +1,92 @@
+"""The clients' names, and the result of the global model for each client.
+
+The process that has the data measures the last version at the end of a run, and writes the file
+``clients.json``. A site's result is what its policy has shared.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from fluffle.aggregator.ledger.facts.sites import sites
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.view import opened
+from fluffle.base.durable import replace_file
+from fluffle.base.rows import Row
+from fluffle.schemas import Plan, Tensors, UserError
+
+_log = logging.getLogger(__name__)
+
+CLIENTS = "clients.json"
+#: The beginning of the names of the global model's results.
+TEST = "test_"
+
+
+def save_client_results(folder: Path, code: Path | None, unasked: bool) -> None:
+    """Store the clients' names, and their results of the last version. If that fails, only log the
+    reason.
+
+    unasked: whether clients with their own test examples are measured even without
+    ``evaluation.by_client``.
+    """
+    from fluffle.results.export import read_weights
+    from fluffle.worker.tasks.by_client import client_names
+    from fluffle.worker.tasks.registry import load_task, trying
+
+    try:
+        with opened(folder) as ledger:
+            plan = Plan.of(ledger.experiment, "delta", code=code)
+            is_natural = plan.partition.kind == "natural"
+            if not (plan.task.clients and (is_natural or plan.evaluation.by_client)):
+                return
+            last = read_weights(ledger, "last")
+        task = load_task(plan)
+        names = trying(task, lambda: client_names(task))
+        rows: dict[int, Row] = {client: {"name": name} for client, name in enumerate(names)}
+        may_measure = unasked and is_natural and plan.evaluation.every_updates
+        if plan.evaluation.by_client or (
+            may_measure and trying(task, task.test_owners) is not None
+        ):
+            for client, metrics in trying(task, lambda: _measured(plan, last.tensors)).items():
+                rows.setdefault(client, {}).update(_columns(metrics, last.version))
+        replace_file(folder / CLIENTS, json.dumps(rows) + "\n", durable=False)
+    except (UserError, OSError) as error:
+        _log.warning("The results of each client were not saved: %s", error)
+
+
+def with_results(ledger: LedgerReader, rows: Sequence[Row]) -> list[Row]:
+    """Returns the rows of ``client_rows`` with each client's name and test results."""
+    known = _stored(ledger.folder / CLIENTS)
+    for site in sites(ledger):
+        if site.evaluated_version is not None:
+            metrics = site.metrics | ({"examples": site.held_out} if site.held_out else {})
+            known[site.name] = _columns(metrics, site.evaluated_version)
+    return [{"name": row["client"]} | known.get(row["client"], {}) | row for row in rows]
+
+
+def _measured(plan: Plan, weights: Tensors) -> dict[int, dict[str, float]]:
+    from fluffle.worker.engines.registry import make_trainer
+    from fluffle.worker.services.answers import defined, numbers
+    from fluffle.worker.training.model_trainer import ModelTrainer
+
+    trainer = make_trainer(plan)
+    each = trainer.evaluate_clients(weights) if isinstance(trainer, ModelTrainer) else {}
+    return {client: defined(numbers(metrics)) for client, metrics in each.items()}
+
+
+def _columns(metrics: Mapping[str, float], version: int) -> Row:
+    return {TEST + name: value for name, value in metrics.items()} | {f"{TEST}version": version}
+
+
+def _stored(path: Path) -> dict[str, Row]:
+    try:
+        rows: Any = json.loads(path.read_text(encoding="utf-8"))
+        return {client: dict(row) for client, row in rows.items()}
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError, AttributeError):
+        raise UserError(f"{path} is damaged. Remove the file.") from None

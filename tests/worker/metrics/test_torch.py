@@ -1,0 +1,137 @@
+"""Metrics over all examples on PyTorch."""
+
+from __future__ import annotations
+
+import math
+import warnings
+
+import pytest
+
+torch = pytest.importorskip("torch")
+sklearn = pytest.importorskip("sklearn.metrics")
+
+from torch import nn  # noqa: E402
+from torch.nn.functional import cross_entropy  # noqa: E402
+
+import fluffle as fl  # noqa: E402
+
+QUICK = {"clock": "virtual", "slots": 1, "progress": False, "versions": 1, "validation": 0.0}
+
+
+def patients(count, seed):
+    """One in ten is ill, and the ill come last."""
+    y = (torch.arange(count) >= 0.9 * count).long()
+    return torch.randn(count, 2, generator=torch.Generator().manual_seed(seed)) + y[:, None], y
+
+
+class Rmse(nn.Module):
+    """Has the methods of an object of torchmetrics, and refuses the same shapes."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("sums", torch.tensor([9.0, 1.0]))  # as if the user had used it
+
+    def reset(self):
+        self.sums.zero_()
+
+    def update(self, preds, target):
+        if preds.shape != target.shape:
+            raise RuntimeError("other shapes")
+        self.sums += torch.stack([((preds - target) ** 2).sum(), torch.ones_like(preds).sum()])
+
+    def compute(self):
+        return (self.sums[0] / self.sums[1]).sqrt()
+
+
+def run_of(task, folder, **keys):
+    """Returns the run and its warnings."""
+    with warnings.catch_warnings(record=True, action="always") as heard:
+        run = fl.run(task=task, out=folder, **QUICK, **keys)
+    return run, "\n".join(str(warning.message) for warning in heard)
+
+
+def test_metrics_are_those_of_all_examples_also_for_each_client(tmp_path):
+    def auc(outputs, y):
+        return sklearn.roc_auc_score(y, outputs.softmax(1)[:, 1])
+
+    train = {"north": patients(40, 0), "south": patients(40, 1)}
+    test = {"south": patients(200, 2), "north": patients(100, 3)}
+    metrics = ["accuracy", "auc", "f1", fl.over_all(auc, "own")]
+    task = fl.torch_task(lambda: nn.Linear(2, 2), train, test, metrics=metrics)
+    run, said = run_of(task, tmp_path, best_by="auc")
+    assert "one class" not in said
+    x, y = map(torch.cat, zip(*test.values(), strict=True))
+    outputs = run.model(x).detach()
+    found = run.summary["metrics"]
+    assert [found["auc"], found["own"]] == pytest.approx([auc(outputs, y)] * 2, abs=1e-3)
+    assert found["f1"] == pytest.approx(sklearn.f1_score(y, outputs.argmax(1)))
+    clients = run.clients.set_index("name")
+    assert clients.loc["north", "test_auc"] == pytest.approx(auc(outputs[200:], y[200:]), abs=2e-3)
+    assert "train_accuracy" in clients
+    assert "train_auc" not in clients
+
+
+def test_an_object_is_copied_and_a_function_of_scikit_learn_gets_its_order(tmp_path):
+    x, y = patients(100, 0)
+    rmse = Rmse()
+    metrics = {"rmse": rmse, "r2": fl.over_all(sklearn.r2_score)}
+    pair = x, y.float()
+    task = fl.torch_task(lambda: nn.Linear(2, 1), pair, pair, loss=nn.MSELoss(), metrics=metrics)
+    run, said = run_of(task, tmp_path, clients=2)
+    found = run.summary["metrics"]
+    assert found["rmse"] == pytest.approx(math.sqrt(found["loss"]), rel=1e-5)
+    assert found["r2"] == pytest.approx(sklearn.r2_score(y, run.model(x).detach()), rel=1e-4)
+    assert rmse.sums.tolist() == [9, 1]
+    assert "the metric rmse fails with what a DataLoader gives" in said
+    last = run.updates.iloc[-1]
+    assert last["train_rmse"] == pytest.approx(math.sqrt(last["train_loss"]), rel=1e-5)
+
+
+def test_lines_name_a_function_that_is_no_mean_and_an_accuracy_that_misleads(tmp_path):
+    def finds_nobody():
+        layer = nn.Linear(2, 2)
+        layer.weight.data.zero_()
+        layer.bias.data = torch.tensor([3.0, 0.0])
+        return layer
+
+    metrics = {
+        "accuracy": lambda outputs, y: (outputs.argmax(1) == y).float().mean(),
+        "f1": lambda outputs, y: sklearn.f1_score(y, outputs.argmax(1), zero_division=0),
+    }
+    task = fl.torch_task(finds_nobody, patients(40, 0), patients(400, 1), metrics=metrics)
+    _, said = run_of(task, tmp_path, clients=1)
+    assert "the metric f1 changes with the batch size" in said
+    assert "the metric accuracy" not in said
+    assert "one class has 90% of the test examples" in said
+
+
+@pytest.mark.parametrize("shift", [0, 1])
+def test_the_perplexity_follows_the_layout_of_an_own_loss(tmp_path, shift):
+    def loss(outputs, y):
+        return cross_entropy(outputs[:, : 8 - shift].flatten(0, 1), y[:, shift:].flatten())
+
+    tokens = torch.randint(8, (40, 8), generator=torch.Generator().manual_seed(0))
+    pair = tokens, tokens.masked_fill(torch.arange(8) > 1 + torch.arange(40)[:, None] // 6, -100)
+    task = fl.torch_task(lambda: nn.Embedding(8, 8), pair, pair, loss=loss, metrics=["perplexity"])
+    run, _ = run_of(task, tmp_path, clients=1)
+    expected = loss(run.model(tokens), pair[1]).exp().item()
+    assert run.summary["metrics"]["perplexity"] == pytest.approx(expected, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("metrics", "said"),
+    [
+        (["recal"], "Did you mean 'recall'"),
+        (["auc", "f1"], "the metric f1 does not fit this task: the loss does not show"),
+        ({"odd": lambda outputs, y: 1 / 0}, "the metric odd failed: .*ZeroDivisionError"),
+        ({"rmse": Rmse}, "metrics must have names, functions or objects"),
+    ],
+)
+def test_a_mistake_names_the_metric(tmp_path, metrics, said):
+    def loss(outputs, y):
+        return ((outputs[:, 0] - y) ** 2).mean()
+
+    pair = patients(20, 0)
+    task = fl.torch_task(lambda: nn.Linear(2, 1), pair, pair, loss=loss, metrics=metrics)
+    with pytest.raises(fl.UserError, match=said):
+        run_of(task, tmp_path, clients=1)

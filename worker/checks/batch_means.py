@@ -1,0 +1,84 @@
+"""Warns before a run if a metric of a batch is no mean over examples, like an AUC or an F1 score.
+
+The mean of such a metric over the batches is not its value for all examples.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas.criterion import NAMED
+from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.data.structure import count_of, labels_of
+from fluffle.worker.tasks.task import Task, examples_of
+
+Array = NDArray[Any]
+#: Returns a metric of these outputs and targets.
+OfBatch = Callable[[Array, Array], float]
+
+#: The number of examples on which a metric is tried, and of those in a small batch.
+_TRIED = 32
+_SMALL = 4
+#: By which share rounding may change a mean.
+_TOLERANCE = 1e-3
+
+
+def examples_to_try(task: Task) -> NDArray[np.int32]:
+    """Returns some test examples, among them those of rare classes, sorted by class."""
+    y = examples_of(task, "test").y
+    labels = labels_of(y)
+    if labels is None or labels.dtype.kind not in "iubf":
+        return np.arange(min(_TRIED, count_of(y)), dtype=np.int32)
+    order = np.argsort(labels, kind="stable")
+    place_in_class = np.arange(len(order)) - np.searchsorted(labels[order], labels[order])
+    chosen = np.sort(np.argsort(place_in_class, kind="stable")[:_TRIED])
+    return order[chosen].astype(np.int32)
+
+
+def doubt_means(metrics: Mapping[str, OfBatch], outputs: Array, y: Array) -> None:
+    """Log a warning for each metric whose value depends on the batch size."""
+    if len(y) != len(outputs) or len(y) < _SMALL:
+        return
+    # An untrained model may predict the same for all examples, which hides the dependence.
+    trials = (outputs, _random_like(outputs))
+    for name, metric in metrics.items():
+        with warnings.catch_warnings(action="ignore"):
+            depends = any(_depends_on_size(metric, tried, y) for tried in trials)
+        if depends:
+            log.warning(
+                f"the metric {name} changes with the batch size, so it is no mean, and the "
+                "reported mean over batches is not its value for all examples. Wrap the function "
+                f"in fl.over_all(…), or name one of these metrics: {', '.join(NAMED)}"
+            )
+
+
+def _depends_on_size(metric: OfBatch, outputs: Array, y: Array) -> bool:
+    whole = _value(metric, outputs, y)
+    if not math.isfinite(whole):
+        return False
+    batches = np.array_split(np.arange(len(y)), max(2, len(y) // _SMALL))
+    mean = sum(_value(metric, outputs[one], y[one]) * len(one) for one in batches) / len(y)
+    return not math.isclose(whole, mean, rel_tol=_TOLERANCE, abs_tol=1e-6)
+
+
+def _value(metric: OfBatch, outputs: Array, y: Array) -> float:
+    with suppress(Exception):  # an AUC is not defined for a batch of one class
+        return float(metric(outputs.copy(), y.copy()))
+    return math.nan
+
+
+def _random_like(outputs: Array) -> Array:
+    """Returns other outputs of the same kind: probabilities, or any numbers."""
+    rng = np.random.default_rng(0)
+    if outputs.dtype.kind != "f":
+        return outputs
+    are_shares = ((outputs >= 0) & (outputs <= 1)).all()
+    drawn = rng.uniform(size=outputs.shape) if are_shares else rng.normal(size=outputs.shape)
+    return drawn.astype(outputs.dtype)

@@ -1,0 +1,1 @@
+"""Metrics over all examples of an evaluation, for every engine."""

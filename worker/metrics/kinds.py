@@ -1,0 +1,88 @@
+"""The kinds of metrics that are no mean over batches, and ``over_all``, which marks a function."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from fluffle.schemas import UserError
+from fluffle.schemas.criterion import NAMED
+
+#: Names of a first parameter, and whether it takes the targets.
+_FIRST = {"y_true": True, "y_pred": False, "outputs": False}
+
+
+@dataclass(frozen=True)
+class OverAll:
+    """A function of all outputs and targets of an evaluation."""
+
+    function: Callable[[Any, Any], Any]
+    name: str | None = None
+
+
+def over_all(function: Callable[[Any, Any], Any], name: str | None = None) -> OverAll:
+    """Makes a metric of a function that needs all outputs and targets of an evaluation at once.
+
+    function: for PyTorch, ``function(outputs, y)`` gets tensors on the CPU. For Keras,
+        ``function(y_true, y_pred)`` gets NumPy arrays. If its first parameter is called ``y_true``,
+        as in scikit-learn, or ``outputs``, that name decides the order. It returns a number, or a
+        dict of numbers.
+    name: the metric's name in a list of metrics. Default: the function's name.
+    Raises: UserError if ``function`` is no function.
+    """
+    if not callable(function) or is_stateful(function):
+        raise UserError(
+            "over_all takes a function of the outputs and the targets. A name, or an object with "
+            "update() and compute(), is a metric without over_all."
+        )
+    return OverAll(function, name)
+
+
+def is_stateful(metric: object) -> bool:
+    """Returns whether this is an object with ``update`` and ``compute``, as in torchmetrics."""
+    methods = (getattr(metric, name, None) for name in ("update", "compute"))
+    return not inspect.isclass(metric) and all(map(callable, methods))
+
+
+def is_over_all(metric: object) -> bool:
+    """Returns whether this metric is computed over all examples, and not for each batch."""
+    if isinstance(metric, str):
+        return metric in NAMED
+    return isinstance(metric, OverAll) or is_stateful(metric)
+
+
+def by_name(metrics: Iterable[Any]) -> dict[str, Any]:
+    """Returns the metrics of a list by their names. Raises: UserError."""
+    found: dict[str, Any] = {}
+    for metric in metrics:
+        name = _name_of(metric)
+        if name in found and not isinstance(metric, str):
+            raise UserError(f"two metrics have the name {name}. Give one of them another name.")
+        found[name] = metric
+    return found
+
+
+def _name_of(metric: Any) -> str:
+    if isinstance(metric, str):
+        return metric
+    if is_stateful(metric):
+        of_class = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", type(metric).__name__).lower()
+        return str(getattr(metric, "name", None) or of_class)
+    given, function = (metric.name, metric.function) if is_over_all(metric) else (None, metric)
+    name = given or getattr(getattr(function, "func", function), "__name__", "<lambda>")
+    if name == "<lambda>":
+        remedy = "Add name='…' to over_all" if is_over_all(metric) else "Make metrics a dict"
+        raise UserError(f"one of the metrics has no name. {remedy}.")
+    return str(name)
+
+
+def takes_targets_first(function: Callable[..., Any], as_usual: bool) -> bool:
+    """Returns the order of a function's arguments. as_usual: that of the framework's metrics."""
+    try:
+        first = next(iter(inspect.signature(function).parameters), "")
+    except (TypeError, ValueError):  # a function in C may have no signature
+        return as_usual
+    return _FIRST.get(first, as_usual)
