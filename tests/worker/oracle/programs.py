@@ -22,6 +22,8 @@ from torch.utils.data import (
     default_collate,
 )
 
+import fluffle as fl
+
 TRAIN, TEST, INPUTS, CLASSES, LENGTH = 23, 19, 5, 3, 4
 WEIGHTS = torch.tensor([3.0, 1.0, 0.2])
 
@@ -350,9 +352,59 @@ def _draw_code(program: Program, problem: Problem, item: Item, choose: Any) -> N
         program.arguments["step"] = lambda model, batch: program.compute(model, batch)[:2]
 
 
+def _balanced_accuracy(outputs: Any, y: Any) -> Any:
+    return torch.stack(
+        [(outputs.argmax(1) == k)[y == k].float().mean() for k in range(CLASSES)]
+    ).mean()
+
+
+def _auc(outputs: Any, y: Any) -> Any:
+    return (outputs[y == 1] > outputs[y == 0].T).float().mean()
+
+
+NAMED: dict[str, dict[str, Function]] = {
+    "classes": {
+        "balanced_accuracy": _balanced_accuracy,
+        "perplexity": lambda outputs, y: F.cross_entropy(outputs, y.long()).exp(),
+    },
+    "tokens": {"perplexity": lambda outputs, y: F.cross_entropy(outputs, y.long()).exp()},
+    "yes or no": {"auc": _auc},
+}
+
+
+class Collecting:
+    """A metric with the methods of torchmetrics."""
+
+    def __init__(self, function: Function) -> None:
+        self.function = function
+        self.batches: list[Any] = []
+
+    def update(self, outputs: Any, y: Any) -> None:
+        self.batches.append((outputs, y))
+
+    def compute(self) -> Any:
+        return self.function(*map(torch.cat, zip(*self.batches, strict=True)))
+
+
 def _draw_metrics(program: Program, problem: Problem, choose: Any) -> None:
     choices = program.choices
-    if choose("metrics", ("default", "function")) == "function":
+    named = NAMED.get(choices["problem"], {})
+    kinds = ["default", "default", "function", "function", "over_all", "object"]
+    kind = choose("metrics", kinds + ["named"] * 2 * bool(named))
+    if kind == "named":
+        program.expected = named
+        program.arguments["metrics"] = [*named]
+        return
+    if kind in ("over_all", "object"):
+
+        def no_mean(outputs: Any, y: Any) -> Any:
+            return problem.metric(outputs, y) * outputs.std() + y.ndim
+
+        program.expected = {"own": no_mean}
+        make = fl.over_all if kind == "over_all" else Collecting
+        program.arguments["metrics"] = {"own": make(no_mean)}
+        return
+    if kind == "function":
         program.expected = {"own": problem.metric}
         program.arguments["metrics"] = {"own": program.noting("metric", problem.metric)}
         return
