@@ -39,10 +39,15 @@ def held() -> Iterator[int]:
     standin.limit_memory(0)
 
 
-def test_a_run_needs_one_model_from_its_check_to_its_files(held: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("clock", "models"), [("virtual", 1.3), ("real", 2.3)])
+def test_a_run_needs_no_more_models_than_its_trainers(
+    clock: str, models: float, held: int, tmp_path: Path
+) -> None:
+    """Under the real clock, the evaluator has a trainer of its own."""
+    standin.limit_memory(held + int(models * MODEL_BYTES))
     run = fl.run(
         task=fl.torch_task(model, TRAIN, TEST), clients=2, versions=1, mode="cohort", batch_size=4,
-        optimizer="sgd", validation=0.0, clock="virtual", slots=1, out=tmp_path, progress=False,
+        optimizer="sgd", validation=0.0, clock=clock, slots=1, out=tmp_path, progress=False,
     )  # fmt: skip
     assert run.summary["status"] == "finished"
     assert (tmp_path / "model.safetensors").stat().st_size > MODEL_BYTES

@@ -88,8 +88,15 @@ def test_the_copies_of_a_turn_do_not_grow_with_the_layers() -> None:
     def model(layers: int) -> nn.Module:
         return nn.Sequential(linear(), *(nn.BatchNorm1d(4) for _ in range(layers)))
 
-    few, many = (trainer_for(partial(model, layers)) for layers in (1, 20))
-    assert waits_of(many, 2) == waits_of(few, 2)
+    def waits(layers: int) -> int:
+        keeping = {"momentum": 0.9, "optimizer_state": "keep", "proximal_mu": 0.1}
+        trainer = trainer_for(partial(model, layers), settings=keeping)
+        state = trainer.train(trainer.initial(), JOB).state
+        with standin.counted() as counts:
+            trainer.train(trainer.initial(), Job("1", 2, state=state))
+        return counts.waits
+
+    assert waits(20) == waits(1)
 
 
 def test_weights_of_any_size_and_layout_return_from_the_card_unchanged() -> None:

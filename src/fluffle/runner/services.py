@@ -87,6 +87,7 @@ def run_here(
         for device in virtual.devices if virtual else ():
             record_device(folder, device)
         summary = read_summary(folder, memory.peak_mb)
+    del group  # its trainers would keep their models while the files are saved
     if summary["status"] == "finished":
         if virtual is not None:
             settle(folder)

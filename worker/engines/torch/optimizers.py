@@ -17,7 +17,7 @@ from fluffle.base.errors import nearest, printable
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Gradient
-from fluffle.worker.engines.torch.copies import arrays_of
+from fluffle.worker.engines.torch.copies import arrays_of, tensors_on
 from fluffle.worker.engines.torch.tensors import tensor_of
 from fluffle.worker.torch_internals import add_to_each
 from fluffle.worker.training.interface import Job
@@ -74,10 +74,11 @@ class LocalOptimizer:
             return
         if self._scales_loss:
             self._scaler = torch.amp.GradScaler(self._parameters[0].device.type, _FIRST_SCALE)
-        kept = _state_in(job.state or {}, optimizer_group(purpose)) if self._keeps else {}
+        state = (job.state or {}) if self._keeps else {}
+        kept = _state_in(state, optimizer_group(purpose), self._parameters[0].device)
         self._inner.state.clear()
-        if state := kept or copy.deepcopy(self._first):
-            self._inner.load_state_dict(self._inner.state_dict() | {"state": state})
+        if start := kept or copy.deepcopy(self._first):
+            self._inner.load_state_dict(self._inner.state_dict() | {"state": start})
 
     def kept(self, purpose: Purpose) -> Tensors:
         """Returns the optimizer's state that the client keeps for its next training."""
@@ -156,15 +157,22 @@ def _clips_in(options: dict[str, Any]) -> dict[str, float]:
     return clips
 
 
-def _state_in(state: Tensors, group: str) -> dict[int, dict[str, Any]]:
+def _state_in(state: Tensors, group: str, device: torch.device) -> dict[int, dict[str, Any]]:
     """Returns the optimizer's part of a client's state, as ``load_state_dict`` takes it."""
+    own = {name: array for name, array in state.items() if name.startswith(f"{group}/")}
+    # PyTorch would copy them one by one. It decides itself where single numbers belong.
+    large = {name: array for name, array in own.items() if array.ndim and device.type != "cpu"}
+    on_card = dict(zip(large, tensors_on(device, [*large.values()]), strict=True))
     found: dict[int, dict[str, Any]] = {}
-    for name, array in state.items():
-        if name.startswith(f"{group}/"):
-            _, place, key = name.split("/")
-            is_counter = array.dtype.kind == "i"  # it was no tensor
-            value = array.item() if is_counter else tensor_of(array).clone()
-            found.setdefault(int(place), {})[key] = value
+    for name, array in own.items():
+        _, place, key = name.split("/")
+        if name in on_card:
+            value = on_card[name]
+        elif array.dtype.kind == "i":  # a counter, which was no tensor
+            value = array.item()
+        else:
+            value = tensor_of(array).clone()
+        found.setdefault(int(place), {})[key] = value
     return found
 
 
