@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import gc
 import importlib
 import importlib.util
 import logging
@@ -180,16 +179,6 @@ def _keep_freed_memory() -> None:
         mallopt = ctypes.CDLL("libc.so.6").mallopt
         mallopt(_M_MMAP_THRESHOLD, _KEPT_BYTES)
         mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
-
-
-def release_memory() -> None:
-    """Delete unreachable objects now, and return free memory to the system.
-
-    The compiler of JAX works in many threads, and glibc keeps the freed memory of each thread.
-    """
-    gc.collect()
-    with contextlib.suppress(OSError, AttributeError):  # the C library is not glibc
-        ctypes.CDLL("libc.so.6").malloc_trim(0)
 
 
 def engine_in_use() -> str | None:

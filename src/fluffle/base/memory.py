@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
+import gc
 import resource
 import sys
 from collections.abc import Iterator
@@ -78,3 +81,13 @@ def peak_memory() -> int:
     """Returns the largest amount of memory that this process has used so far, in bytes."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024  # macOS counts bytes, Linux KiB
+
+
+def release_memory() -> None:
+    """Delete unreachable objects now, and return free memory to the system.
+
+    The compiler of JAX works in many threads, and glibc keeps the freed memory of each thread.
+    """
+    gc.collect()
+    with contextlib.suppress(OSError, AttributeError):  # the C library is not glibc
+        ctypes.CDLL("libc.so.6").malloc_trim(0)

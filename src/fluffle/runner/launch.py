@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fluffle.base.logs import as_python_warnings
+from fluffle.base.memory import release_memory
 from fluffle.results.heatmap import describe
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Plan, Tensors, transforms
@@ -98,7 +99,7 @@ def checked(
     from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
     from fluffle.worker.engines.dry_run import check
     from fluffle.worker.engines.registry import engine_for, engine_of
-    from fluffle.worker.engines.runtime import configure, release_memory
+    from fluffle.worker.engines.runtime import configure
     from fluffle.worker.tasks.registry import given_data, prepare
     from fluffle.worker.training.algorithms.registry import check as check_algorithm
 

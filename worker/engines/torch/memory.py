@@ -9,9 +9,9 @@ from itertools import chain
 import torch
 from torch import nn
 
+from fluffle.base.memory import release_memory
 from fluffle.base.sizes import MIB
 from fluffle.worker.engines.cards import free_bytes
-from fluffle.worker.engines.runtime import release_memory
 from fluffle.worker.engines.torch.process import device
 
 #: To look for garbage takes a tenth of a second, which a smaller model is not worth.
