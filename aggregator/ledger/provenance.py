@@ -154,7 +154,7 @@ def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool
         if change is None and (difference := stage.other_trial(run.trial)):
             change = (
                 f"The task was changed after the run in {run.folder} had started: {difference}. "
-                "Restore the constants and variables that its functions read"
+                "Restore the values that its functions read, or seed those that are random"
             )
     if change is not None and version > 0 and not run.accept_changes:
         raise UserError(

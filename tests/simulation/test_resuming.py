@@ -324,10 +324,13 @@ def test_a_selection_may_return_numpys_strings(here: Path) -> None:
     assert start(given, here / "parts").earlier_s > 0
 
 
-@pytest.mark.parametrize("share", [0, 0.001, 0.5, 0.9])
-def test_a_ledger_that_was_cut_off_is_replaced(here: Path, share: float) -> None:
+@pytest.mark.parametrize(
+    ("share", "is_sealed"), [(0, False), (0.001, False), (0.9, False), (0, True), (0.5, True)]
+)
+def test_a_ledger_that_was_cut_off_is_replaced(here: Path, share: float, is_sealed: bool) -> None:
     parts = run("parts", versions=6).folder
-    (parts / "ledger.sha256").unlink()
+    if not is_sealed:
+        (parts / "ledger.sha256").unlink()
     os.truncate(parts / "ledger.sqlite", int((parts / "ledger.sqlite").stat().st_size * share))
     assert record(run("parts").folder) == record(run("whole").folder)
 

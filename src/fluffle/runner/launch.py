@@ -48,6 +48,8 @@ def launch(
 
     with _as_before(run) as run:
         run, placement = checked(run, placement, display.fetching, initial, shared is not None)
+        if shared is None:
+            _warn_if_not_compared(run)
         return run_here(run, display, placement, trackers, shared)
 
 
@@ -61,6 +63,21 @@ def check_same_task(run: RunContext, placement: Placement) -> None:
     with _as_before(run) as run:
         run, _ = checked(run, placement, lambda *_: None, None, in_sweep=True)
         check_unchanged(run, recorded(run.folder), version=1)
+
+
+def _warn_if_not_compared(run: RunContext) -> None:
+    """Without a trial, only the text of a script's class is compared, and not what it reads."""
+    from fluffle.plugins.user_code import HERE
+    from fluffle.results.model import last_stage
+
+    place, _, task = run.experiment.task.name.partition(":")
+    if place != HERE or run.trial or run.accept_changes or not last_stage(run.folder).code:
+        return
+    with as_python_warnings():
+        _log.warning(
+            f"{run.folder} already has a run of {task}, and its results are kept. Fluffle cannot "
+            "see whether a variable of your script has changed since. If so, choose another out."
+        )
 
 
 @contextmanager

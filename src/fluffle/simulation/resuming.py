@@ -96,10 +96,10 @@ def _ledger_in(folder: Path) -> Ledger:
     """Open the run's ledger. A simulation does not sync its ledger, so a loss of power may damage
     it. The checkpoint's copy then replaces it. Raises: UserError.
     """
-    # With a seal, the damage happened after the run.
-    if not (folder / SEAL).exists() and is_torn(folder):
+    if is_torn(folder):
         with suppress(Unusable), writing(folder):
             Checkpoint(folder).replace_ledger()
+            (folder / SEAL).unlink(missing_ok=True)
             _log.warning(f"{folder / LEDGER} was damaged. The checkpoint has replaced it.")
     return Ledger(folder)
 

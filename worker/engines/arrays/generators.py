@@ -122,6 +122,8 @@ class Seeding:
         used = libraries_used_since(before)
         if used and changes == Seeding._changes and changes % 2 == 0:
             self._used[method] = used
+            if used == {"Python"} and "distributed" in sys.modules:  # Dask's threads draw, too
+                return
             self._warn(
                 f"{method}() has used the global random generator of {' and '.join(sorted(used))} "
                 "for the first time, without a seed, so this run cannot be repeated exactly. Take "
