@@ -7,6 +7,7 @@ import logging
 import os
 import re
 import secrets
+import signal
 import subprocess
 import sys
 from collections.abc import Generator, Iterator
@@ -225,3 +226,10 @@ def _skip_without_a_server() -> Generator[None, object, object]:
             if not os.environ.get("CI"):
                 pytest.skip(str(error))
         raise
+
+
+@pytest.fixture(autouse=True, scope="session")
+def ctrl_c_interrupts() -> None:
+    """A shell's background job ignores Ctrl-C, but some tests send it to this process."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -30,7 +30,7 @@ def blocks(language: str) -> list[str]:
 def test_the_commands_set_up_a_federation_with_certificates(tmp_path: Path) -> None:
     # Given a person with the page, for whom localhost is the broker's host
     (port,) = free_tcp_ports(1)
-    certificates, users, connect, without_password, put_out = (
+    certificates, renewal, users, connect, without_password, put_out = (
         text.replace(f"@{HOST}", f"@localhost:{port}").replace(HOST, "localhost")
         for text in blocks("sh")
     )
@@ -52,7 +52,7 @@ def test_the_commands_set_up_a_federation_with_certificates(tmp_path: Path) -> N
         return done.stdout
 
     # When she makes certificates, starts the server and makes the users
-    sh(certificates)
+    sh(certificates + renewal)
     node = Node(settings=lines, plugins=["rabbitmq_auth_mechanism_ssl"])
     commands = tmp_path / "bin"
     commands.mkdir()

@@ -125,7 +125,7 @@ def test_a_page_of_fifteen_runs_has_rows_for_them_and_room_for_every_figure(
     # Then no axes have collapsed, and each run has a row
     assert not [w for w in recwarn if "constrained_layout" in str(w.message)]
     assert '<tr><th scope="row">a-rather-long-name-of-run-14</th>' in page
-    assert "The first 4 of 15 are shown." in page
+    assert "Only the first 4 of 15 series are shown." in page
 
 
 def test_twelve_runs_can_be_told_apart_without_colours() -> None:

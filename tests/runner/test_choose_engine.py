@@ -61,7 +61,7 @@ def test_a_run_is_on_jax_where_all_that_it_asks_for_is_there(tmp_path: Path) -> 
     assert "'auto': jax (the run in" in run(tmp_path / "all", "experiment.versions=3")
     # And on TensorFlow where JAX lacks something, which is said
     said = run(tmp_path / "steps", "training.steps=3")
-    assert "'auto': tensorflow (training.engine = 'jax' does not support training.steps" in said
+    assert "'auto': tensorflow (training.engine = 'jax' counts epochs, but training.steps" in said
     assert engine_of(tmp_path / "steps") == (None, None)
 
 

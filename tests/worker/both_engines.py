@@ -342,8 +342,8 @@ def alone_and_together(algorithm: str, kind: str = "dense") -> None:
     for turn in (7, 8):
         jobs = [Job(str(client), turn, state=states[client]) for client in range(4)]
         order = (2, 0, 3, 1)
-        together = trainer.train_many(base, jobs)
-        others = trainer.train_many(base, [jobs[i] for i in order])
+        together = trainer.train_many(base, jobs, 4)  # on a CPU, convolutions would get one lane
+        others = trainer.train_many(base, [jobs[i] for i in order], 4)
         alone = trainer.train_many(base, [jobs[2]], 4)[0]
         by_itself = trainer.train(base, jobs[2])
         for part in ("tensors", "extra", "state"):
