@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
@@ -54,7 +54,7 @@ class AggregatorService:
         port: AggregatorPort,
         *,
         arrival: Arrival | None = None,
-        absent: Callable[[float], Container[str]] | None = None,
+        absent: Callable[[float], Collection[str]] | None = None,
         helper_key: str | None = None,
         replica: Replica | None = None,
         observers: Sequence[Observer] = (),

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from typing import TypeVar
 
 import numpy as np
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.mechanisms.noise import uniforms
-from fluffle.aggregator.selections.base import Counted, Moment, Selection, learns
+from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection, learns
 from fluffle.aggregator.selections.registry import make_selection
 from fluffle.base.saved import saved
 from fluffle.plugins.registry import guarded
@@ -45,7 +45,7 @@ class Selector:
         selection: Selection | None = None,
         arrival: Arrival | None = None,
         duration: Callable[[UpdateRecord], float] = lambda fold: fold.train_s,
-        absent: Callable[[float], Container[str]] | None = None,
+        absent: Callable[[float], Collection[str]] | None = None,
     ) -> None:
         """selection: the rule for choosing clients. Default: the experiment's selection. arrival: a
         function that returns the time at which a client becomes available. If it is None, all
@@ -115,7 +115,7 @@ class Selector:
             return []
 
         arrival = self._arrival
-        absent: Container[str] = ()
+        absent: Collection[str] = ()
         if together and self._absent is not None:
             arrival = None
             absent = self._absent(now)
@@ -127,7 +127,8 @@ class Selector:
                 and (arrival is None or arrival(client, now) <= now)
             )
 
-        moment = Moment(self._seed, turn, version, self._clients, together, may, in_buffer)
+        rule = AllBut(absent) if arrival is None and taken == () else may
+        moment = Moment(self._seed, turn, version, self._clients, together, rule, in_buffer)
         chosen = list(self._guarded(lambda: self.selection.choose(moment, size)))
         self._check(chosen, size, may)
         chosen = [str(client) for client in chosen]  # a checkpoint cannot store NumPy's strings

@@ -39,6 +39,16 @@ class Counted:
 
 
 @dataclass(frozen=True)
+class AllBut:
+    """A ``Moment.may`` whose exceptions are known, so that no search of all clients is needed."""
+
+    excluded: Collection[str]
+
+    def __call__(self, client: str) -> bool:
+        return client not in self.excluded
+
+
+@dataclass(frozen=True)
 class Moment:
     """The facts that a selection may use when it chooses clients."""
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import hashlib
 import math
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import numpy as np
 
-from fluffle.aggregator.selections.base import SALT, Moment, Selection
+from fluffle.aggregator.selections.base import SALT, AllBut, Moment, Selection
 
 _TRIES = 32
 
@@ -24,9 +24,18 @@ class Uniform(Selection):
         if not moment.together:
             one = choose(moment.seed, moment.turn, moment.clients, moment.may)
             return [] if one is None else [one]
-        names = moment.candidates
-        chosen = moment.generator().choice(len(names), size=min(size, len(names)), replace=False)
-        return [names[i] for i in np.sort(chosen)]
+        excluded = np.sort(np.array([int(name) for name in _excluded(moment)], np.int64))
+        count = moment.clients - len(excluded)
+        places = np.sort(moment.generator().choice(count, size=min(size, count), replace=False))
+        # A client's number is its place among the candidates, plus the excluded clients before it.
+        skipped = np.searchsorted(excluded - np.arange(len(excluded)), places, side="right")
+        return [str(number) for number in places + skipped]
+
+
+def _excluded(moment: Moment) -> Iterable[str]:
+    if isinstance(moment.may, AllBut):
+        return moment.may.excluded
+    return (name for name in map(str, range(moment.clients)) if not moment.may(name))
 
 
 def choose(seed: int, turn: int, clients: int, may: Callable[[str], bool]) -> str | None:

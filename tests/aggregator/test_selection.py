@@ -5,15 +5,17 @@ from __future__ import annotations
 import sqlite3
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.selections.base import Counted, Moment, Selection
+from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection
 from fluffle.aggregator.selections.min_separation import MinSeparation
 from fluffle.aggregator.selections.uniform import Uniform
 from fluffle.aggregator.verify import verify
@@ -307,3 +309,14 @@ def test_clients_that_wait_neither_slow_nor_narrow_the_choice() -> None:
     assert len(set(asked)) == len(asked) > 1000
     assert len(chosen) == 200
     assert len(set(chosen)) > 110
+
+
+@pytest.mark.parametrize("turn", range(20))
+def test_a_uniform_cohort_is_the_same_with_and_without_a_search_of_all_clients(turn: int) -> None:
+    excluded = {str(one) for one in np.random.default_rng(turn).integers(30, size=turn * 3)}
+    searched = Moment(1, turn, 0, 30, together=True, may=lambda client: client not in excluded)
+    names = searched.candidates
+    places = searched.generator().choice(len(names), size=min(8, len(names)), replace=False)
+    wanted = [names[place] for place in sorted(places)]
+    assert Uniform().choose(searched, 8) == wanted
+    assert Uniform().choose(replace(searched, may=AllBut(excluded)), 8) == wanted

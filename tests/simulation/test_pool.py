@@ -83,6 +83,16 @@ def test_no_more_results_lie_about_than_the_backlog_but_a_wanted_job_is_done() -
     pool.close()
 
 
+def test_of_large_results_only_two_for_each_slot_wait() -> None:
+    pool, done = Pool(make_trainer, slots=1), []
+    pool.result_bytes = 250_000_000
+    jobs = [pool.submit(float(i), lambda i=i: lambda trainers: done.append(i)) for i in range(20)]
+    for collected, job in enumerate(jobs, start=1):
+        pool.wait(job)
+        assert len(done) <= collected + 2
+    pool.close()
+
+
 def test_of_jobs_that_are_due_together_any_can_be_waited_for_first() -> None:
     # Given a pool that holds one result, and more jobs before the one that is wanted
     pool = Pool(make_trainer, slots=1, backlog=1)

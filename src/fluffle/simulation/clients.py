@@ -166,6 +166,7 @@ class Clients:
     def give(self, model: GlobalModel) -> None:
         """Keep the newer model, and stop trainings whose base version is now too old."""
         self.model = model
+        self._pool.result_bytes = self._pool.result_bytes or payload_bytes(model.tensors)
         for client in [c for c in self._training if self.will_stop(c, model.version)]:
             turn = self._training.pop(client)
             at_work = turn.running

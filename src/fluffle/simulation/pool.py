@@ -2,9 +2,9 @@
 so long that the other slots would have to wait for it at the end starts earlier.
 
 Each job stores the virtual time at which its result is due. A result is as large as a model, so
-``backlog`` limits how many finished results wait to be collected. When this limit is reached, only
-the job for which the event loop is waiting may start. A training is a function of its inputs, so
-its result does not depend on the slot or on the time.
+the finished results that wait to be collected are limited in number and in bytes. At this limit,
+only the job for which the event loop is waiting may start. A training is a function of its inputs,
+so its result does not depend on the slot or on the time.
 
 To hand a job to a slot and take its result can cost a fifth of a short training. So in a round,
 a slot gets several short jobs in one call. The calls get smaller when few jobs wait, so that all
@@ -20,6 +20,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
 
+from fluffle.base.sizes import MIB
 from fluffle.executors.errors import AtBreakpoint, Lost
 from fluffle.executors.interface import Elsewhere
 from fluffle.worker.services.job_slot import Done, MakeTrainer, Reports, Trainers, do, open_slot
@@ -31,6 +32,8 @@ MakeJob = Callable[[], Callable[[Trainers], T]]
 #: A call has at most this many jobs, which usually take at most this many seconds together.
 _MOST_IN_CALL = 8
 _CALL_S = 0.04
+#: The results that wait have at most this size, but each slot may always be two results ahead.
+_BACKLOG_BYTES = 256 * MIB
 
 
 class PoolJob(Generic[T]):
@@ -67,7 +70,9 @@ class Pool:
         self._threads = threads
         self._elsewhere = elsewhere
         self._executor: Executor = elsewhere or self._here
-        self._backlog = backlog
+        self._max_backlog = backlog
+        #: The usual size of a result, once it is known.
+        self.result_bytes = 0
         self.reports = Reports()
         #: Guards all that follows, and wakes the event loop when its job is done.
         self._changed = threading.Condition(threading.Lock())
@@ -95,6 +100,11 @@ class Pool:
     def slots(self) -> int:
         """The number of slots. A cluster without workers counts as one, for which jobs wait."""
         return self._threads if self._elsewhere is None else max(1, self._elsewhere.slots)
+
+    @property
+    def _backlog(self) -> int:
+        by_size = max(_BACKLOG_BYTES // max(self.result_bytes, 1), 2 * self.slots)
+        return min(self._max_backlog, by_size)
 
     def submit(
         self, due: float, make: MakeJob[T], length: float = 0.0, stays: bool = False
