@@ -94,6 +94,15 @@ def test_a_loss_of_margins_has_an_accuracy() -> None:
     assert found["accuracy"] == pytest.approx((model(X).argmax(1) == Y).float().mean().item())
 
 
+def test_a_loss_that_hides_its_classes_has_an_accuracy_if_the_metrics_name_it() -> None:
+    def hidden(outputs: Any, y: Any) -> Any:
+        return F.cross_entropy(outputs, torch.tensor(y.tolist()))
+
+    assert "accuracy" not in turn(fl.torch_task(flat, DATA, DATA, loss=hidden))[1]
+    model, found = turn(fl.torch_task(flat, DATA, DATA, loss=hidden, metrics=["accuracy"]))
+    assert found["accuracy"] == pytest.approx((model(X).argmax(1) == Y).float().mean().item())
+
+
 def test_an_item_may_be_a_list_of_crops() -> None:
     items = [[{"image": x, "class": y}] * 3 for x, y in zip(X, Y, strict=True)]
 

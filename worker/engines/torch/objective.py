@@ -215,7 +215,8 @@ class Objective:
         targets = self._targets(y)
         means = {"loss": self._mean_loss(loss.detach(), targets, size)}
         if self._task.metrics is None:
-            accuracy = self._accuracy(outputs, y, size)
+            is_known = self.has_classes or self._kind in _THRESHOLDS
+            accuracy = self._accuracy(outputs, y, size) if is_known else None
             return means if accuracy is None else means | {"accuracy": accuracy}
         if outputs is None and any(self.metrics):
             if self._model.training:  # a detector has outputs only in evaluations
@@ -233,8 +234,8 @@ class Objective:
                     means[name] = accuracy
                 else:
                     raise UserError(
-                        "the loss does not show that the outputs are classes, so Fluffle has no "
-                        "'accuracy' for this task. Give metrics a function of a batch instead."
+                        "the metric 'accuracy' needs one output for each class, and labels that "
+                        "are numbers of classes. Give metrics a function of a batch instead."
                     )
         return means
 
@@ -314,14 +315,18 @@ class Objective:
             return None
         if (threshold := _THRESHOLDS.get(self._kind)) is not None:
             return Mean(((outputs > threshold) == (y > 0.5)).float().mean(), size)
-        if not self.has_classes:
+        if y.is_floating_point() and not self.has_classes:
             return None
         if self.takes_classes and y.shape == outputs.shape:  # probabilities of classes
             y = y.argmax(1)
         # A step's outputs for a sequence may have any layout, and may be shifted.
         if self.has_step and outputs.ndim != 2:
             return None
-        if outputs.ndim < 2 or y.shape != outputs.shape[:1] + outputs.shape[2:]:
+        if (
+            outputs.ndim < 2
+            or outputs.shape[1] < 2
+            or y.shape != outputs.shape[:1] + outputs.shape[2:]
+        ):
             return None
         return Targets(y, self.ignored).accuracy(outputs.argmax(1))
 
