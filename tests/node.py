@@ -34,7 +34,8 @@ class Node(node.Node):
     def sh(self, script: str) -> subprocess.CompletedProcess[str]:
         """Run a script in sh with rabbitmqctl on the PATH, as on the broker's machine."""
         here = self._environment()
-        here["PATH"] = f"{self._commands.folder}:{here['PATH']}"
+        programs = self._commands.folder if archive_of(self._scripts).exists() else self._scripts
+        here["PATH"] = f"{programs}:{here['PATH']}"
         return subprocess.run(["sh", "-e"], input=script, env=here, capture_output=True, text=True)
 
     def clear(self) -> None:

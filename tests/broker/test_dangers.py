@@ -65,7 +65,7 @@ def seen(node: Node, *expected: str, federation: str = "fluffle") -> list[str]:
 def test_feature_flags_that_are_off_are_named_and_nothing_else(node: Node) -> None:
     (line,) = seen(node, "feature flags")
     assert line.startswith("these feature flags are off: ")
-    off = line.removeprefix("these feature flags are off: ").partition(".")[0].split(", ")
+    off = line.removeprefix("these feature flags are off: ").partition(". ")[0].split(", ")
     listed = node.ctl("list_feature_flags", "name", "state", "--no-table-headers").splitlines()
     disabled = {name for name, state in map(str.split, listed) if state == "disabled"}
     assert set(off) <= disabled

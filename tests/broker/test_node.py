@@ -163,7 +163,7 @@ def test_data_of_an_older_release_are_named(rabbitmq, tmp_path):
     flags.write_text("[implicit_default_bindings,quorum_queue,stream_queue,user_limits].\n")
     # When it is started again, then the line says what there is to do
     node = Node(tmp_path)
-    with pytest.raises(BrokerUnreachable, match=r"of an older release.*enable_feature_flag all"):
+    with pytest.raises(BrokerUnreachable, match=r"an older release .* Use the older release again"):
         node.start()
     node.stop()
 

@@ -176,8 +176,8 @@ def test_wrong_credentials_are_refused_at_once_without_telling_the_password(rabb
 
 
 def test_a_token_that_is_too_long_for_the_login_is_named(rabbit):
-    broker = RabbitMQBroker(as_user(rabbit.node.url, "site", "x" * 5000), connect_timeout_s=4)
-    with pytest.raises(BrokerUnreachable, match="token has 5,000 bytes") as caught:
+    broker = RabbitMQBroker(as_user(rabbit.node.url, "site", "x" * 9000), connect_timeout_s=4)
+    with pytest.raises(BrokerUnreachable, match="token has 9,000 bytes") as caught:
         broker.worker("w1", 1)
     assert "xxx" not in str(caught.value)
 

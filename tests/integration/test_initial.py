@@ -199,7 +199,7 @@ def test_what_cannot_begin_a_run_is_one_line_before_there_is_a_folder(
     for command, file, says in (
         (run, "other.keras", "the file has (2, 2), but the task needs (4, 6)"),
         (lead, "other.keras", "the file has (2, 2), but the task needs (4, 6)"),
-        (lead, "text.keras", "cannot read a Keras model from"),
+        (lead, "text.keras", "is damaged, or was not saved by Keras"),
         (run, "other.npz", "trainable/0 is float32[2, 2] in the file, but float32[4, 6] in the"),
         (lead, "none.keras", "there is no file"),
     ):

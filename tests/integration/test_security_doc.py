@@ -34,7 +34,8 @@ def test_the_commands_set_up_a_federation_with_certificates(tmp_path: Path) -> N
         text.replace(f"@{HOST}", f"@localhost:{port}").replace(HOST, "localhost")
         for text in blocks("sh")
     )
-    conf = "".join(blocks("ini")).replace(HOST, "localhost").replace("/etc/rabbitmq", f"{tmp_path}")
+    tls, external, _ = blocks("ini")  # the last one is for tokens
+    conf = (tls + external).replace(HOST, "localhost").replace("/etc/rabbitmq", f"{tmp_path}")
     lines = dict(line.split(" = ") for line in conf.splitlines())
     del lines["listeners.tcp"]  # our node is looked at over it
     lines["listeners.ssl.default"] = str(port)

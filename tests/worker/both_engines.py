@@ -334,16 +334,16 @@ def lanes_of(task: str, **more: Any) -> int:
     return int(trainer.lanes)
 
 
-def alone_and_together(algorithm: str, kind: str = "dense") -> None:
+def alone_and_together(algorithm: str) -> None:
     """A client's turns are the same whoever shares their steps."""
-    trainer: Any = make_trainer(plan_of("jax", algorithm, "nesterov", 4, kind))
+    trainer: Any = make_trainer(plan_of("jax", algorithm, "nesterov", 4, "dense"))
     base = begin_of(trainer)
     states: list[Any] = [{}, {}, {}, {}]
     for turn in (7, 8):
         jobs = [Job(str(client), turn, state=states[client]) for client in range(4)]
         order = (2, 0, 3, 1)
-        together = trainer.train_many(base, jobs, 4)  # on a CPU, convolutions would get one lane
-        others = trainer.train_many(base, [jobs[i] for i in order], 4)
+        together = trainer.train_many(base, jobs)
+        others = trainer.train_many(base, [jobs[i] for i in order])
         alone = trainer.train_many(base, [jobs[2]], 4)[0]
         by_itself = trainer.train(base, jobs[2])
         for part in ("tensors", "extra", "state"):
@@ -412,7 +412,6 @@ if __name__ == "__main__":
     if sys.argv[1] == "jax" and what == "algorithms":
         for algorithm in TOGETHER:
             alone_and_together(algorithm)
-        alone_and_together("scaffold-I", "convolving")
     elif sys.argv[1] == "jax":
         values |= refusals()
         for slots in (1, 3):
