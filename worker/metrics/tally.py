@@ -73,6 +73,11 @@ class Tally:
         """Whether there is no metric."""
         return not self._metrics
 
+    @property
+    def needs_targets(self) -> bool:
+        """Whether there is a named metric. The user's own may read only the outputs."""
+        return bool(self._names)
+
     def add(
         self,
         outputs: Nested,

@@ -103,6 +103,66 @@ def test_a_loss_that_hides_its_classes_has_an_accuracy_if_the_metrics_name_it() 
     assert found["accuracy"] == pytest.approx((model(X).argmax(1) == Y).float().mean().item())
 
 
+def test_a_step_gets_the_named_accuracy_of_its_tokens() -> None:
+    x, y = X.reshape(40, 9, 4), torch.arange(360).reshape(40, 9) % 3
+    y[::2, 5:] = -100
+
+    def step(model: Any, batch: Any) -> Any:
+        outputs = model(batch[0])
+        return F.cross_entropy(outputs.flatten(0, 1), batch[1].flatten()), outputs
+
+    task = fl.torch_task(lambda: nn.Linear(4, 3), (x, y), (x, y), step=step, metrics=["accuracy"])
+    model, found = turn(task)
+    right = (model(x).argmax(2) == y)[y != -100]
+    assert found["accuracy"] == pytest.approx(right.float().mean().item())
+
+
+def test_a_step_gets_the_named_accuracy_of_its_probabilities() -> None:
+    data = X, (Y > 1).float()
+
+    def step(model: Any, batch: Any) -> Any:
+        outputs = model(batch[0])[:, 0].sigmoid()
+        return F.binary_cross_entropy(outputs, batch[1]), outputs
+
+    model, found = turn(fl.torch_task(lambda: flat(1), data, data, step=step, metrics=["accuracy"]))
+    right = (model(X)[:, 0] > 0) == (Y > 1)
+    assert found["accuracy"] == pytest.approx(right.float().mean().item())
+
+
+@pytest.mark.parametrize("size", [2, 4, 8])
+def test_the_loss_of_random_masks_is_that_of_all_masked_tokens(size: int) -> None:
+    seen = []
+
+    def masking(items: list[Any]) -> Any:
+        x, y = torch.utils.data.default_collate(items)
+        is_masked = torch.rand(len(y), 9) < 0.3
+        is_masked[0, 0] = True
+        return x.reshape(-1, 9, 4), torch.where(is_masked, y[:, None], -100)
+
+    def step(model: Any, batch: Any) -> Any:
+        loss = F.cross_entropy(model(batch[0]).flatten(0, 1), batch[1].flatten())
+        seen.append((loss.item(), (batch[1] != -100).sum().item()))
+        return loss
+
+    items = [*zip(X, Y, strict=True)]
+    task = fl.torch_task(lambda: nn.Linear(4, 4), items, items, step=step, collate=masking)
+    _, found = turn(task, batch_size=size)
+    losses, counts = zip(*seen[-40 // size :], strict=True)
+    assert found["loss"] == pytest.approx(np.average(losses, weights=counts))
+
+
+def test_a_named_metric_without_targets_names_the_argument() -> None:
+    def step(model: Any, batch: Any) -> Any:
+        outputs = model(batch["picture"])
+        return F.cross_entropy(outputs, batch["kind"]), outputs
+
+    items = [{"picture": x, "kind": y} for x, y in zip(X, Y, strict=True)]
+    with pytest.raises(fl.UserError, match="Name them with label="):
+        turn(fl.torch_task(flat, items, items, step=step, metrics=["auc"]))
+    task = fl.torch_task(flat, items, items, step=step, metrics=["auc"], label="kind")
+    assert 0 < turn(task)[1]["auc"] <= 1
+
+
 def test_an_item_may_be_a_list_of_crops() -> None:
     items = [[{"image": x, "class": y}] * 3 for x, y in zip(X, Y, strict=True)]
 

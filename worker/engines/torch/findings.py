@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 _DOUBLED = (1.5, 2.7)
 #: The share by which losses may differ only because of their dtypes.
 _ROUNDING = 1e-2
+#: With so many seeds, a number of random masks shows that it is random.
+_SEEDS = 8
 
 _found: WeakKeyDictionary[TorchTask, dict[tuple[str, bool, int], Findings]] = WeakKeyDictionary()
 
@@ -84,13 +86,15 @@ class _Trial:
         self._reset()
         return found
 
-    def _run(self, way: Way, indices: Indices) -> tuple[float, float | None]:
-        """Returns the loss of these examples, and its divisor if it has one."""
+    def _run(self, way: Way, indices: Indices, draw: int = 0) -> tuple[float, float | None]:
+        """Returns the loss of these examples, and its divisor if it has one. draw: selects other
+        random numbers.
+        """
         trainer = self._trainer
         self._reset()
         self._objective.findings = Findings(way, divides=True)
         batches = trainer.batches(self._part, way)
-        with seeded(trainer.plan.seed), torch.set_grad_enabled(self._training):
+        with seeded((trainer.plan.seed + draw) % 2**32), torch.set_grad_enabled(self._training):
             batch = batches.take(indices)
             if self._training:
                 batch = batch._replace(x=trainer.task.augment(batch.x))
@@ -134,10 +138,14 @@ class _Trial:
                 doubled, its_divisor = self._run(found.way, np.tile(half, 2))
                 if divisor is not None and its_divisor is not None:
                     is_doubled = its_divisor == divisor == 0 or _is_doubled(divisor, its_divisor)
-                    if is_doubled:
+                    if is_doubled or self._has_random_divisor(found.way, divisor, half):
                         return found._replace(divides=True)
                 return found._replace(sums=_is_doubled(loss, doubled))
         return found._replace(divides=True)
+
+    def _has_random_divisor(self, way: Way, divisor: float, indices: Indices) -> bool:
+        """A ``collate`` that masks tokens at random gives each example another count each time."""
+        return any(self._run(way, indices, draw)[1] != divisor for draw in range(1, _SEEDS))
 
 
 def _is_doubled(first: float, second: float) -> bool:

@@ -57,5 +57,6 @@ def _number(name: str, value: SupportsFloat) -> float:
         return float(value)
     except (TypeError, ValueError, RuntimeError):
         raise UserError(
-            f"the metric {name} must return one number: its mean over the batch"
+            f"the metric {name} must return one number: its mean over the batch. If it is no such "
+            "mean, wrap it in an object with update() and compute()."
         ) from None

@@ -19,7 +19,7 @@ from fluffle.worker.engines.torch.batches import TorchBatch, Way, as_given, give
 from fluffle.worker.engines.torch.earlier_form import Caller, Compared
 from fluffle.worker.engines.torch.means import Mean
 from fluffle.worker.engines.torch.metrics import Metrics, Updating, framework_on
-from fluffle.worker.engines.torch.predictions import of_own_loss
+from fluffle.worker.engines.torch.predictions import accuracy_of, of_own_loss
 from fluffle.worker.engines.torch.targets import IGNORED, Targets
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.watching import Divisors
@@ -230,13 +230,10 @@ class Objective:
             for name, metric in self.metrics.of_batch.items():
                 if callable(metric):
                     means[name] = Mean(self.metric_of(name, plain, Compared(outputs, y)), weight)
-                elif (accuracy := self._accuracy(outputs, y, size)) is not None:
-                    means[name] = accuracy
                 else:
-                    raise UserError(
-                        "the metric 'accuracy' needs one output for each class, and labels that "
-                        "are numbers of classes. Give metrics a function of a batch instead."
-                    )
+                    is_clear = not self.has_own_loss or getattr(outputs, "ndim", 0) == 2
+                    accuracy = self._accuracy(outputs, y, size) if is_clear else None
+                    means[name] = accuracy or self._accuracy_by_loss(outputs, y, loss)
         return means
 
     def metric_of(self, name: str, plain: Compared, fitted: Compared | None = None) -> Any:
@@ -253,6 +250,10 @@ class Objective:
         """Add the batch whose loss was computed last. Raises: UserError."""
         if tally.is_idle or self.outputs is None:
             return
+        if batch.y is None and tally.needs_targets:
+            raise UserError(
+                "the metrics need targets, but the items have none. Name them with label=."
+            )
         plain = Compared(self._given_outputs, given_targets(batch))
         fitted = Compared(self.outputs, self._fitted(batch.y, self.outputs))
 
@@ -271,6 +272,16 @@ class Objective:
             return of_classes(view_of(outputs), view_of(y), True, 1, self.ignored)
         has_classes = self.has_classes and not self.has_step
         return of_own_loss(outputs, y, float(loss), self.ignored, has_classes)
+
+    def _accuracy_by_loss(self, outputs: Nested, y: Nested, loss: torch.Tensor) -> Mean:
+        """Returns an accuracy that the metrics name, although the shapes leave it open."""
+        try:
+            return accuracy_of(self._predictions(outputs, y, loss), float(loss))
+        except UserError as error:
+            raise UserError(
+                f"the metric accuracy does not fit this task: {error}. Compute it yourself, in an "
+                "object with update() and compute()."
+            ) from None
 
     def _targets(self, y: Nested) -> Targets | None:
         """Returns the targets that the loss has compared, or None if they are not classes."""
@@ -358,10 +369,11 @@ def single_values_allowed(model: nn.Module) -> Iterator[None]:
 
 def _without_loss(batch: TorchBatch) -> str:
     key = batch.form and batch.form.label
-    remedy = "Add this column." if key in (None, "labels") else f"Rename the column {key!r}."
+    remedy = "Add them." if key in (None, "labels") else f"Rename the column {key!r}."
     return (
         "step() returned an output without a loss. A model from transformers computes the loss "
-        f"only if the batch has 'labels'. {remedy}"
+        "only if the batch has its targets, also that of the test examples: usually 'labels', and "
+        f"for questions 'start_positions' and 'end_positions'. {remedy}"
     )
 
 

@@ -6,8 +6,10 @@ import math
 from collections.abc import Iterator
 
 import torch
+from torch.nn import functional as F
 
 from fluffle.schemas import UserError
+from fluffle.worker.engines.torch.means import Mean
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.metrics.predictions import Predictions, of_classes, of_labels
 
@@ -41,6 +43,27 @@ def of_own_loss(
     )
 
 
+def accuracy_of(batch: Predictions, loss: float) -> Mean:
+    """Returns the share of right predictions in a batch with this loss. Raises: UserError."""
+    predicted = batch.scores.argmax(1) if batch.are_classes else batch.scores > _yes(batch, loss)
+    return Mean((predicted == batch.truth).sum() / max(predicted.size, 1), predicted.size)
+
+
+def _yes(batch: Predictions, loss: float) -> float:
+    """Returns the output above which a yes-or-no label is predicted. Raises: UserError."""
+    scores, truth = (torch.tensor(one, dtype=torch.float32) for one in batch[:2])
+    if not math.isfinite(loss) or ((scores < 0) | (scores > 1)).any():
+        return 0.0
+    losses = {0.5: F.binary_cross_entropy, 0.0: F.binary_cross_entropy_with_logits}
+    for threshold, entropy in losses.items():
+        total = float(entropy(scores, truth, reduction="sum"))
+        if any(
+            math.isclose(loss, one, rel_tol=_ROUNDING) for one in (total, total / truth.numel())
+        ):
+            return threshold
+    raise UserError("the loss does not show whether the outputs are probabilities or logits")
+
+
 def _layouts(outputs: torch.Tensor, y: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     """Yields the outputs with the classes last, each time with the targets that they may have."""
     if outputs.ndim == 2 and y.numel() == len(outputs):
@@ -57,8 +80,7 @@ def _error(scores: torch.Tensor, truth: torch.Tensor, loss: float, ignored: int)
     if (counts & ((truth < 0) | (truth >= scores.shape[-1]))).any():
         return math.inf
     rows = scores.flatten(0, -2)
-    entropy = torch.nn.functional.cross_entropy
-    total = float(entropy(rows, truth.flatten(), ignore_index=ignored, reduction="sum"))
+    total = float(F.cross_entropy(rows, truth.flatten(), ignore_index=ignored, reduction="sum"))
     count = int(counts.sum())
     if not math.isfinite(loss):  # a batch without targets, or a model that has diverged
         return math.inf if count and math.isfinite(total) else 0.0
