@@ -48,7 +48,8 @@ class UpdateRecord(UpdateFacts):
         update passes here, and ``model_construct`` takes several times as long.
         """
         record = cls.__new__(cls)
-        record.__setstate__({"__dict__": fields, "__pydantic_fields_set__": set(fields)})
+        empty = {"__pydantic_extra__": None, "__pydantic_private__": None}  # for pydantic 2.7
+        record.__setstate__({"__dict__": fields, "__pydantic_fields_set__": set(fields), **empty})
         return record
 
 
