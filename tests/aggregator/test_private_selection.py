@@ -125,7 +125,8 @@ def test_a_sampled_cohort_is_all_that_counts_through_restarts_and_where_it_is_em
     tmp_path: Path,
 ) -> None:
     # Given cohorts of 1.8 clients on average, and an aggregator that dies now and then
-    federation = poisson(tmp_path)
+    # (of 100 secret cohorts, none is empty only once in five million runs)
+    federation = poisson(tmp_path, experiment={"versions": 100})
     number = 0
     while federation.service.outcome is None:
         federation.answer(1)
@@ -141,7 +142,7 @@ def test_a_sampled_cohort_is_all_that_counts_through_restarts_and_where_it_is_em
         assert verify(ledger) == []
         assert replay(ledger).problem is None
     # Then exactly the clients that the secret has chosen for a version are in it
-    for version in range(1, 31):
+    for version in range(1, 101):
         expected = sample_cohort(key, version - 1, 12, 0.15)
         assert sorted(c for v, c in rows if v == version) == sorted(expected)
         assert sizes[version] == len(expected)

@@ -34,7 +34,7 @@ PUBLIC = {
         "Experiment",
         "Halving",
     ),
-    *("Held", "Order", "Phase", "Selection", "Trigger"),
+    *("Held", "Order", "Phase", "Selection", "Trigger", "over_all"),
     *(
         "Run",
         "State",

@@ -121,7 +121,7 @@ def test_a_machine_without_tensorflow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     found = find_backend()
     assert found.status == "lack"
-    assert found.found.startswith("tensorflow not installed")
+    assert found.found.startswith(("tensorflow not installed", "tensorflow and keras not"))
     assert "fluffle[cpu]" in found.get
 
 
