@@ -14,7 +14,6 @@ counts it, but the queue gets no copy.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import time
 from collections.abc import Iterable, Sequence
@@ -284,7 +283,7 @@ class Leader:
             self._reject(delivery, "evaluated")
             return
         # An earlier rejection stays valid, even if the run was resumed or its limits have changed.
-        before = self._ledger.reason_rejected(envelope.message_id, lambda: _sha256(envelope))
+        before = self._ledger.reason_rejected(envelope.message_id, envelope.sha256)
         if before in OF_THEIR_TIME or (before is not None and delivery.delivery_count > 0):
             self._reject(delivery, before)
             return
@@ -433,7 +432,7 @@ class Leader:
     def _reject(self, delivery: Delivery, reason: str, detail: str = "") -> None:
         envelope = delivery.envelope
         again = delivery.delivery_count > 0
-        sha256 = _sha256(envelope)
+        sha256 = envelope.sha256()
         sender = _sender(delivery)
         self._ledger.record_rejection(
             sha256, envelope.message_id, reason, again, sender, self._traffic(delivery)
@@ -496,10 +495,6 @@ class Leader:
         if model.final and self._experiment.evaluation.every_updates:
             _log.info(f"version {model.version} is the last version; waiting for its evaluation")
         self._port.publish_model(envelope)
-
-
-def _sha256(envelope: Envelope) -> str:
-    return envelope.too_large or hashlib.sha256(envelope.body).hexdigest()
 
 
 def _sender(delivery: Delivery) -> str:

@@ -1,11 +1,11 @@
-"""Messages in parts, for bodies that are longer than the broker accepts.
+"""Large messages in parts, so that neither a process nor the broker copies a whole message.
 
-Most messages are sent whole. RabbitMQ refuses messages above a limit. In RabbitMQ 4, this limit is
-16 MiB by default. In all releases, it is at most 512 MiB. A message above this limit is sent as
-*parts* and then a *notice*. All parts have the same name, and each has its place in the whole. The
-notice is the message without its tensors. The headers of the notice contain the name of the parts.
-The notice is sent in the same way as a whole message. The message counts as sent only when its
-notice arrives: parts without a notice are ignored.
+A message above the broker's limit is always sent as *parts* and then a *notice*. So is a model or
+an update above ``LARGE_BYTES``, unless the broker lacks the queue for its parts. All parts have the
+same name, and each has its place in the whole. The notice is the message without its tensors. The
+headers of the notice contain the name of the parts. The notice is sent in the same way as a whole
+message. The message counts as sent only when its notice arrives: parts without a notice are
+ignored.
 
 **Updates.** There is a separate queue for parts, and the broker confirms each part. For the parts
 with one name, the sender has these states::
@@ -46,7 +46,8 @@ the parts begin. A worker has these states::
 
 **Turns.** Parts go to a stream of their own, and the notice goes to the work queue. The slot that
 takes the notice reads the parts from the stream. If the stream has deleted them, the slot acks the
-notice, and the turn becomes overdue.
+notice, and the turn becomes overdue. Because a whole turn is never deleted in this way, only turns
+above the broker's limit are sent in parts.
 
 No hash is sent, because AMQP channels preserve bytes and their order. Names, places and sizes
 identify the parts of a message.
@@ -72,6 +73,8 @@ from fluffle.broker.transport import Envelope
 from fluffle.schemas import Message
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 
+#: The largest model or update that is sent whole. This is also the default limit of RabbitMQ 4.
+LARGE_BYTES = 16 * MIB
 #: The size of a part, if the broker accepts it.
 PART_BYTES = 4 * MIB
 #: If a broker accepts only smaller messages than this, sending fails.
@@ -91,6 +94,13 @@ PLACE = "parts_place"
 SIZE = "parts_size"
 OFFSET = "parts_offset"
 PART = "part"
+#: A message that only finds out whether a queue for parts exists. All releases ignore it.
+TRIAL = Envelope(b"", PART)
+
+
+def is_large(size: int) -> bool:
+    """Returns whether a model or an update of this size is better sent in parts."""
+    return LARGE_BYTES < size <= MAX_BODY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +191,7 @@ class InMemory:
 
     def write(self, place: int, body: Buffer) -> None:
         """Write a part's bytes at this position in the body."""
-        self._map[place : place + len(body)] = bytes(body)
+        self._map[place : place + len(body)] = body
 
     def take(self) -> memoryview:
         """Returns the whole body, read-only. The memory is freed after the last reference."""

@@ -13,6 +13,7 @@ newest model (``fluffle.schemas.messages.order``).
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -83,6 +84,13 @@ class Envelope:
         """Yields the encoded message in pieces, so that a long message is not in memory twice."""
         return encoded(self.content) if isinstance(self.content, Message) else iter((self.content,))
 
+    def sha256(self) -> str:
+        """Returns the hash of the body, also if the body was too long to keep."""
+        digest = hashlib.sha256()
+        for piece in self.pieces():
+            digest.update(piece)
+        return self.too_large or digest.hexdigest()
+
     def message(self) -> Message:
         """Returns the message. Decoded tensors are read-only views. Raises: DecodeError."""
         return self.content if isinstance(self.content, Message) else self._decoded
@@ -137,8 +145,7 @@ class AggregatorPort(Protocol):
         """Returns the newest published model of any run; None if there is none."""
 
     def send_ahead(self, envelope: Envelope) -> None:
-        """If the model that will be published next is too large for one message, begin to send its
-        parts.
+        """If the model that will be published next is large, begin to send its parts.
 
         Workers use the model only after ``publish_model``. Returns at once.
         """

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from fluffle.aggregator.strategies.base import State
-from fluffle.aggregator.strategies.operations import Plain, mix_into_buffer, next_version
+from fluffle.aggregator.strategies.operations import Plain, mix_into_buffer, next_version_in_blocks
 from fluffle.aggregator.strategies.staleness import Staleness, StalenessParameters
 from fluffle.schemas import ClientUpdate, Experiment
 from fluffle.schemas.table import Fraction
@@ -36,7 +36,7 @@ class FedAsync(Plain):
 
     def step(self, state: State) -> State:
         """Make the next version: x <- sum"""
-        return next_version(state, lambda key, x, total: total)
+        return next_version_in_blocks(state, lambda x, total: total)
 
 
 class FedAsyncParameters(StalenessParameters):

@@ -24,7 +24,12 @@ from typing import ClassVar, Literal
 
 from fluffle.aggregator.strategies.base import State, Strategy, Summing
 from fluffle.aggregator.strategies.fedopt import FedOpt, WeightedParameters
-from fluffle.aggregator.strategies.operations import Plain, add_all_to_buffer, mean_of, next_version
+from fluffle.aggregator.strategies.operations import (
+    Plain,
+    add_all_to_buffer,
+    mean_of,
+    next_version_in_blocks,
+)
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.staleness import Staleness, constant
 from fluffle.schemas import ClientUpdate, Experiment
@@ -50,7 +55,7 @@ class FedAvg(Plain, Summing):
 
     def step(self, state: State) -> State:
         """Make the next version: w <- sum / n"""
-        return next_version(state, lambda key, w, total: mean_of(state, w, total))
+        return next_version_in_blocks(state, lambda w, total: mean_of(state, w, total))
 
 
 class FedAvgParameters(WeightedParameters):

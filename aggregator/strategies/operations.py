@@ -210,6 +210,23 @@ def next_version(state: State, formula: Callable[[str, Sum, Sum], Sum]) -> State
     return following
 
 
+def next_version_in_blocks(state: State, formula: Callable[[Sum, Sum], Sum]) -> State:
+    """As ``next_version``, for a ``formula(w, sum)`` that computes each number alone. The formula
+    gets flat blocks, so no tensor is copied.
+    """
+    following: State = {k: a for k, a in state.items() if k.startswith("server/")}
+    for key, model in model_of(state).items():
+        if is_exact(key, model):
+            following[_MODEL + key] = state.get(_EXACT + key, model)
+            continue
+        following[_MODEL + key] = new = np.empty(model.shape, model.dtype)
+        old, flat = model.reshape(-1), new.reshape(-1)
+        for part in blocks(model.size):
+            values = formula(old[part].astype(np.float64), sum_of(state, key, part))
+            flat[part] = cast_like(values, flat[part])
+    return following
+
+
 def mean_step(state: State, optimizer: ServerOptimizer, n: float) -> State:
     """Returns the next state after the optimizer's step along sum / n, where sum is the buffer's
     sum of deltas.

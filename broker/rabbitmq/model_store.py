@@ -1,7 +1,7 @@
 """Publishes the leader's models, and finds the newest published model.
 
-If a model is too large for one message, the store receives it in parts, and all mailboxes receive
-its notice (``fluffle.broker.parts``).
+The store receives a large model in parts, and all mailboxes receive its notice
+(``fluffle.broker.parts``).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
 from fluffle.broker.memory_queues import Newest
-from fluffle.broker.parts import Parts
+from fluffle.broker.parts import Parts, is_large
 from fluffle.broker.rabbitmq.lead import Lead
 from fluffle.broker.rabbitmq.parts_stream import PartsStream
 from fluffle.broker.rabbitmq.publisher import SILENT_S, Publisher
@@ -34,7 +34,7 @@ class ModelStore:
         self._publisher = publisher
         self._store = PartsStream(lead, lead.topology.model_parts)
         #: The name of the model whose parts are sent early, and the future place of these parts.
-        self._ahead: tuple[str, Future[Parts]] | None = None
+        self._ahead: tuple[str, Future[Parts | None]] | None = None
         self._beside = ThreadPoolExecutor(1, "model parts")
 
     def close(self) -> None:
@@ -60,9 +60,9 @@ class ModelStore:
         return newest.envelope
 
     def send_ahead(self, envelope: Envelope) -> None:
-        """Begin to send a model's parts, if it is too large for one message."""
-        if _is_cuttable(envelope) and self._publisher.cuts(envelope.size):
-            self._ahead = envelope.message_id, self._beside.submit(self._store.put, envelope)
+        """Begin to send a model's parts, if it is large."""
+        if is_large(envelope.size) or self._publisher.cuts(envelope.size):
+            self._ahead = envelope.message_id, self._beside.submit(self._put_if_large, envelope)
 
     def publish(self, envelope: Envelope) -> None:
         """Send a model to every mailbox and to the stream for workers that start later. Waits until
@@ -71,13 +71,21 @@ class ModelStore:
         If the node of a mailbox is dead, the mailbox may never confirm the model. The worker of a
         dead mailbox already has a new mailbox, and has read the model from the stream.
         """
-        parts = self._sent_ahead(envelope.message_id)
+        parts = self._sent_ahead(envelope.message_id) or self._put_if_large(envelope)
         if parts is None:
             publish = partial(self._publish, envelope)
             if self._publisher.whole(envelope.size, publish, _is_cuttable(envelope)):
                 return
             parts = self._store.put(envelope)
         self._publish(parts.notice(envelope))
+
+    def _put_if_large(self, model: Envelope) -> Parts | None:
+        """Send a large model's parts, and return their place. None: try to send it whole."""
+        if not _is_cuttable(model):
+            return None
+        if self._publisher.cuts(model.size) or (is_large(model.size) and self._store.exists()):
+            return self._store.put(model)
+        return None
 
     def _sent_ahead(self, name: str) -> Parts | None:
         """Returns the place of this model's parts if they were sent early, once all are sent."""

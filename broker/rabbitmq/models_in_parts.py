@@ -56,17 +56,28 @@ class ModelsInParts:
         parts = Parts.of(notice.headers)
         if parts is None:
             return False
-        if self._newest.offer(notice):
-            gathered = self._gathered
-            if self._notice is None and gathered is not None and gathered.parts.name == parts.name:
-                self._notice = notice
-                gathered.parts = parts
-                self._look_at(notice, gathered)
-            elif self._notice is None or gathered is None or self._gone:
-                self._begin()
-            elif parts.offset <= gathered.parts.offset:
-                self._begin()  # the stream was deleted and made again
+        gathered = self._gathered
+        is_here = gathered is not None and gathered.parts.name == parts.name
+        if self._notice is not None and not is_here:
+            self._forget_same(notice)
+        if not self._newest.offer(notice):
+            if self._notice is None and is_here:
+                self._gathered = None  # a second copy of a model that was handed over
+        elif self._notice is None and gathered is not None and is_here:
+            self._notice = notice
+            gathered.parts = parts
+            self._look_at(notice, gathered)
+        elif self._notice is None or gathered is None or self._gone:
+            self._begin()
+        elif parts.offset <= gathered.parts.offset:
+            self._begin()  # the stream was deleted and made again
         return True
+
+    def _forget_same(self, notice: Envelope) -> None:
+        """Let a model that is published again count as new, because its first parts may be gone."""
+        newest = self._newest.envelope
+        if newest is not None and newest.message_id == notice.message_id:
+            self._newest = Newest()
 
     def go_on(self) -> None:
         """After a reconnect, continue to collect the parts."""
@@ -112,8 +123,12 @@ class ModelsInParts:
             return
         if part.headers.get(NAME) == gathered.parts.name:
             gathered.add(part)
-        else:
-            self._gone = self._notice is not None
+        elif self._notice is not None:
+            self._gone = True
+            self._link.warn(
+                "the broker deleted parts of a model before they had arrived here, so this process "
+                "waits for a newer model. If this repeats, the network is too slow for this run"
+            )
         if self._notice is not None:
             self._look_at(self._notice, gathered)
 

@@ -6,6 +6,7 @@ import dataclasses
 from functools import partial
 
 from fluffle.broker.parts import NAME, Parts
+from fluffle.broker.rabbitmq.caretaker import OptionalQueue
 from fluffle.broker.rabbitmq.lead import ANSWER_S, Lead
 from fluffle.broker.rabbitmq.publisher import Publisher
 from fluffle.broker.topology import Queue
@@ -19,6 +20,14 @@ class PartsStream:
         self._lead = lead
         self._stream = stream
         self._publisher: Publisher | None = None
+        self._finder: Publisher | None = None
+
+    def exists(self) -> bool:
+        """Declare the stream if the leader's user may. Returns whether the broker has it."""
+        if self._finder is None:
+            optional = OptionalQueue(self._stream)
+            self._finder = self._lead.publisher(optional.declare, optional)
+        return self._finder.takes_parts(self._stream.route)
 
     def put(self, message: Envelope) -> Parts:
         """Send the message's parts to the stream; returns their place."""

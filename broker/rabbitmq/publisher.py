@@ -11,6 +11,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import chain
@@ -22,7 +23,7 @@ from pika.spec import Basic, BasicProperties
 
 from fluffle.base.sizes import human_bytes
 from fluffle.broker.errors import MessageTooLarge, Recalled
-from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES
+from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, TRIAL
 from fluffle.broker.rabbitmq.connection import Backoff, Link
 from fluffle.broker.rabbitmq.envelopes import properties
 from fluffle.broker.rabbitmq.robust_channel import Declares, RobustChannel
@@ -48,6 +49,10 @@ class _State(Enum):
     SETTLED = auto()
 
 
+class _NoQueue(Exception):
+    """No queue has received a message that is not sent again."""
+
+
 @dataclass(eq=False, slots=True)
 class _Outgoing:
     number: str
@@ -60,6 +65,8 @@ class _Outgoing:
     error: Exception | None = None
     #: Asked before each attempt to send the message. False drops it.
     is_allowed: Callable[[], bool] | None = None
+    #: Whether the message is sent again if no queue receives it.
+    needs_queue: bool = True
 
     @property
     def settled(self) -> bool:
@@ -105,6 +112,7 @@ class Publisher(RobustChannel):
         self._refused_ones: set[_Outgoing] = set()
         #: Whether the last messages found no queue.
         self._astray = False
+        self._routes_for_parts: set[Route] = set()
 
     def publish(
         self,
@@ -127,6 +135,27 @@ class Publisher(RobustChannel):
         Returns the longest time without a confirm, in seconds.
         Raises: MessageTooLarge, Recalled, and the errors of ``check``.
         """
+        messages = (self._outgoing(route, envelope, expires_s, instead) for envelope in envelopes)
+        return self._confirmed(messages, silent, at_once)
+
+    def takes_parts(self, route: Route) -> bool:
+        """Returns whether a queue receives parts on this route. An aggregator with too few rights
+        cannot make such a queue. Raises: Recalled, and the errors of ``check``.
+        """
+        if route not in self._routes_for_parts:
+            trial = self._outgoing(route, TRIAL)
+            trial.needs_queue = False
+            with suppress(_NoQueue):
+                self._confirmed([trial])
+                self._routes_for_parts.add(route)
+        return route in self._routes_for_parts
+
+    def _confirmed(
+        self,
+        messages: Iterable[_Outgoing],
+        silent: Callable[[], None] = lambda: None,
+        at_once: int = 1,
+    ) -> float:
         under_way: deque[_Outgoing] = deque()
         last_settled_at = time.time()
         longest_s = 0.0
@@ -135,7 +164,6 @@ class Publisher(RobustChannel):
             self._check()
             return under_way[0].settled
 
-        messages = (self._outgoing(route, envelope, expires_s, instead) for envelope in envelopes)
         try:
             for outgoing in chain(messages, [None]):  # None waits for all others
                 with self.link.changed:
@@ -190,8 +218,10 @@ class Publisher(RobustChannel):
         cut: makes parts of at most the given number of bytes. Parts have ``length`` bytes, or fewer
         if the broker's limit is smaller. Returns the longest time without a confirm, in seconds.
         Returns None if the broker accepts only shorter parts: then its limit is known, and the
-        caller can try again.
+        caller can try again. Raises: MessageTooLarge if the broker accepts no useful parts.
         """
+        if self.limit < LEAST_PART_BYTES:
+            raise _too_large(LEAST_PART_BYTES, self.limit)
         try:
             return self.publish(route, cut(min(length, self.limit)), at_once=_PARTS_AT_ONCE)
         except MessageTooLarge:
@@ -332,6 +362,9 @@ class Publisher(RobustChannel):
                 if out.state is _State.SENT:
                     out.state = _State.SETTLED
                     self.backoff.reset()
+                elif out.state is _State.RETURNED and not out.needs_queue:
+                    out.state = _State.SETTLED
+                    out.error = _NoQueue()
             again = [out for out in answered if not out.settled]
             if accepted:
                 self._refusals.reset()

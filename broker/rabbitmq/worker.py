@@ -13,7 +13,14 @@ from functools import partial
 from pika.channel import Channel
 
 from fluffle.broker.memory_queues import Newest, Order
-from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, STOOD_STILL_S, Parts, joined
+from fluffle.broker.parts import (
+    LEAST_PART_BYTES,
+    PART_BYTES,
+    STOOD_STILL_S,
+    Parts,
+    is_large,
+    joined,
+)
 from fluffle.broker.rabbitmq.consumer import Consumer
 from fluffle.broker.rabbitmq.internals import socket_of
 from fluffle.broker.rabbitmq.letterbox import RabbitMQLetterbox
@@ -153,7 +160,9 @@ class RabbitMQWorkerPort(Port):
         self._assignments.ack(delivery)
 
     def submit(self, envelope: Envelope) -> None:
-        if not self._publisher.whole(envelope.size, partial(self._submit, envelope)):
+        publisher = self._publisher
+        in_parts = is_large(envelope.size) and publisher.takes_parts(self._topology.parts.route)
+        if in_parts or not publisher.whole(envelope.size, partial(self._submit, envelope)):
             self._submit(self._submit_parts(envelope).notice(envelope))
 
     def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:

@@ -34,7 +34,6 @@ withheld update is never sent later. The aggregator sees only that the site does
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import math
 import time
@@ -571,8 +570,7 @@ class Gate:
 
 
 def _about_letter(envelope: Envelope) -> dict[str, object]:
-    sha256 = envelope.too_large or hashlib.sha256(envelope.body).hexdigest()
-    return {"type": envelope.type, "bytes": envelope.size, "body_sha256": sha256}
+    return {"type": envelope.type, "bytes": envelope.size, "body_sha256": envelope.sha256()}
 
 
 def _about(envelope: Envelope) -> dict[str, object]:
@@ -580,7 +578,7 @@ def _about(envelope: Envelope) -> dict[str, object]:
     the message. The facts come from the message's body, which is checked. The message's AMQP
     properties are not used, because nobody checks them.
     """
-    about = {"bytes": envelope.size, "body_sha256": hashlib.sha256(envelope.body).hexdigest()}
+    about = {"bytes": envelope.size, "body_sha256": envelope.sha256()}
     try:
         message = envelope.message()
     except DecodeError:
