@@ -31,7 +31,7 @@ ENGINE ?= tensorflow
 VERSIONS ?=
 SUITES ?=
 # For `make bench`: folders in benchmarks/. docs/measured.md lists the others.
-BENCHMARKS ?= stragglers fedbuff trainer simulation pipeline start standby load
+BENCHMARKS ?= stragglers fedbuff trainer simulation pipeline deployment start standby load
 
 # With this variable, each of the tests' thousand processes would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE

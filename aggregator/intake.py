@@ -9,8 +9,10 @@ models, too.
 
 from __future__ import annotations
 
+import logging
+
 from fluffle.aggregator.coordinator.admission import SENDER_CHECKS, first_reason
-from fluffle.base.memory import memory
+from fluffle.base.memory import lack_of_memory, memory
 from fluffle.base.saved import saved
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker import AggregatorPort, Delivery, Envelope
@@ -18,6 +20,8 @@ from fluffle.schemas import DecodeError, Experiment
 from fluffle.schemas.codec import MAX_BODY_BYTES
 from fluffle.schemas.extras import HEAD_BYTES, MAX_MODELS
 from fluffle.schemas.messages import FromWorker
+
+_log = logging.getLogger(__name__)
 
 #: The largest number of unacked updates, and the most bytes that updates may need in memory.
 MAX_PREFETCH = 64
@@ -33,6 +37,8 @@ FIRST_PART = 4
 #: If a message was delivered this number of times, it may be the reason why the aggregator crashes.
 #: From this number on, the aggregator takes one message at a time.
 SUSPICIOUS = 3
+#: The memory besides the model, in models: the float64 sum, an update, and the next version.
+_MORE_COPIES = 4
 #: No limit in practice.
 _ALL = 2**31
 
@@ -73,7 +79,7 @@ class Intake:
         self._why = (
             "until the first model has arrived, a message may have at most "
             f"{human_bytes(self._largest)}, a quarter of this aggregator's memory. If the model is "
-            "larger, run the aggregator with more memory"
+            "larger, run the aggregator with more memory (with compose: AGGREGATOR_MEMORY in .env)"
         )
 
     def message_of(self, envelope: Envelope) -> FromWorker:
@@ -110,6 +116,9 @@ class Intake:
 
     def fit(self, model: Envelope) -> None:
         """Set the limits for updates of this model."""
+        is_first = bool(self._why)
+        if is_first and (lack := lack_of_memory(model.size, _MORE_COPIES, "AGGREGATOR_MEMORY")):
+            _log.warning("%s", lack)
         self._why = ""
         self._largest = MAX_MODELS * model.size + HEAD_BYTES
         # Assume that all updates have the largest allowed size.

@@ -75,8 +75,10 @@ from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 
 #: The largest model or update that is sent whole. This is also the default limit of RabbitMQ 4.
 LARGE_BYTES = 16 * MIB
-#: The size of a part, if the broker accepts it.
-PART_BYTES = 4 * MIB
+#: The size of a part, if the broker accepts it. Longer parts need more memory everywhere.
+PART_BYTES = MIB
+#: The longest part that is accepted. Earlier releases send parts of this size.
+LONGEST_PART_BYTES = 4 * MIB
 #: If a broker accepts only smaller messages than this, sending fails.
 LEAST_PART_BYTES = 64 * 1024
 #: Time limits for missing parts, in seconds. The docstring above explains them.

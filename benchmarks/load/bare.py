@@ -5,13 +5,11 @@ reads them.
 
 The program sends a model through a fanout exchange to one queue for each worker. Each worker
 answers with a confirmed message of the same size, on a quorum queue. When all answers have arrived
-and are acked, the next model is sent. A model that is longer than ``PIECE`` needs several messages.
-The program prints how many seconds each round took.
+and are acked, the next model is sent. The program prints how many seconds each round took.
 """
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import threading
@@ -20,13 +18,6 @@ import time
 import pika
 
 UPDATES, MODELS = "bare.updates", "bare.models"
-#: The largest message in bytes. Default: the largest that RabbitMQ allows.
-PIECE = int(os.environ.get("PIECE", 2**29))
-
-
-def pieces(size: int) -> list[bytes]:
-    """Returns the bodies of messages that together have this many bytes."""
-    return [bytes(min(PIECE, size - at)) for at in range(0, size, PIECE)]
 
 
 def connect(url: str) -> pika.adapters.blocking_connection.BlockingChannel:
@@ -51,9 +42,8 @@ def lead(url: str, size: int, versions: int, processes: int, workers: int) -> No
     _take(channel, answers, workers)  # each worker reports that it is ready
     for _ in range(versions):
         began = time.perf_counter()
-        for piece in pieces(size):
-            channel.basic_publish(MODELS, "", piece)
-        _take(channel, answers, workers * len(pieces(size)))
+        channel.basic_publish(MODELS, "", bytes(size))
+        _take(channel, answers, workers)
         print(f"{time.perf_counter() - began:.3f}", flush=True)
     for team in teams:
         team.wait()
@@ -77,10 +67,8 @@ def work(url: str, size: int, workers: int, versions: int) -> None:
         channel.basic_publish("", UPDATES, b"here", sends)
         models = channel.consume(queue.method.queue, auto_ack=True)
         for _ in range(versions):
-            for _ in pieces(size):
-                next(models)
-            for piece in pieces(size):
-                channel.basic_publish("", UPDATES, piece, sends)
+            next(models)
+            channel.basic_publish("", UPDATES, bytes(size), sends)
 
     threads = [threading.Thread(target=one) for _ in range(workers)]
     for thread in threads:

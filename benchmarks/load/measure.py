@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
@@ -31,8 +31,6 @@ from fluffle.broker.admin.node import Node
 
 #: After this many versions, every process has done each kind of work at least once.
 WARM = 40
-#: RabbitMQ 4's default limit for the size of a message, in bytes.
-SMALL_LIMIT = 16 * 2**20
 
 CROWD = """
 [experiment]
@@ -88,11 +86,11 @@ examples = 1000
 
 
 @contextmanager
-def federation(settings: Mapping[str, str] | None = None) -> Iterator[tuple[Federation, Watch]]:
+def federation() -> Iterator[tuple[Federation, Watch]]:
     """Start a node and the measurement of its memory. No worker runs yet."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        node = stack.enter_context(Node(settings=settings))
+        node = stack.enter_context(Node())
         watch = stack.enter_context(Watch())
         yield Federation(folder, node, watch, stack), watch
 
@@ -168,44 +166,15 @@ def large(options: argparse.Namespace) -> None:
               f"{watch.series[name].cpu_s[-1] / versions:.2f} s |")  # fmt: skip
 
 
-def _broker_alone(
-    size: int, options: argparse.Namespace, settings: Mapping[str, str] | None = None
-) -> list[float]:
+def _broker_alone(size: int, options: argparse.Namespace) -> list[float]:
     """Returns the seconds of rounds in which the same number of bytes passes through the same
     queues, without Fluffle.
     """
-    with Node(settings=settings) as node:
+    with Node() as node:
         script = [sys.executable, str(Path(__file__).with_name("bare.py")), node.url]
-        processes = getattr(options, "processes", options.workers)
-        what = (size, options.versions, processes, options.workers)
+        what = (size, options.versions, options.processes, options.workers)
         told = subprocess.check_output([*script, *map(str, what)], text=True)
     return [float(line) for line in told.split()]
-
-
-def parts(options: argparse.Namespace) -> None:
-    """Compare a model that is sent in parts with the same number of bytes in single messages."""
-    os.environ |= {"MEGABYTES": str(options.megabytes), "PIECE": str(SMALL_LIMIT)}
-    small = {"max_message_size": str(SMALL_LIMIT)}
-    with federation(small) as (fed, watch):
-        fed.lead(LARGE.format(**vars(options)).replace("wide.py:Wide", "arrays.py:Arrays"))
-        for i in range(options.workers):
-            fed.crowd(f"crowd-{i}", 1)
-        fed.wait_for(1)
-        summary = fed.end()
-        made = [at for (at,) in fed.ask("SELECT elapsed_s FROM versions ORDER BY version")]
-        fed.account()
-    took = [later - earlier for earlier, later in pairwise(made[1:])]
-    size = options.megabytes * 10**6
-    alone = _broker_alone(size, options, small)
-    print("\n| what | measured |\n| --- | --- |")
-    print(f"| size of a model and of an update | {options.megabytes} MB |")
-    print(f"| seconds for a version | {_spread(took)} |")
-    print(f"| the broker alone: seconds for the same number of bytes | {_spread(alone)} |")
-    ratio = statistics.median(alone) / statistics.median(took)
-    print(f"| time of the broker alone / time of Fluffle | {ratio:.2f} |")
-    print(f"| aggregator: peak memory | {summary['peak_rss_mb']:.0f} MB |")
-    print(f"| node: peak memory | {watch.series['node'].peak_mb:.0f} MB |")
-    print(f"| a worker: peak memory | {watch.series['crowd-0'].peak_mb:.0f} MB |")
 
 
 def soak(options: argparse.Namespace) -> None:
@@ -340,7 +309,7 @@ def _spread(values: list[float]) -> str:
     return f"{statistics.median(values):.2f} s ({min(values):.2f} to {max(values):.2f})"
 
 
-PARTS = {"crowd": crowd, "large": large, "parts": parts, "stopped": stopped, "soak": soak}
+PARTS = {"crowd": crowd, "large": large, "stopped": stopped, "soak": soak}
 
 
 def main() -> None:
@@ -358,10 +327,6 @@ def main() -> None:
     part.add_argument("--workers", type=int, default=10)
     part.add_argument("--processes", type=int, default=2)
     part.add_argument("--versions", type=int, default=12)
-    part = commands.add_parser("parts", help=parts.__doc__)
-    part.add_argument("--megabytes", type=int, default=45)
-    part.add_argument("--workers", type=int, default=4)
-    part.add_argument("--versions", type=int, default=8)
     part = commands.add_parser("stopped", help=stopped.__doc__)
     part.add_argument("--workers", type=int, default=4)
     part.add_argument("--seconds", type=float, nargs="+", default=[30.0, 120.0])

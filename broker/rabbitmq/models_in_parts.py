@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fluffle.broker.memory_queues import Newest
-from fluffle.broker.parts import NAME, PART_BYTES, InMemory, Parts, ReceivedParts, joined
+from fluffle.broker.parts import LONGEST_PART_BYTES, NAME, InMemory, Parts, ReceivedParts, joined
 from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.consumer import Consumer
 from fluffle.broker.transport import Envelope
 
 #: How many parts may be in flight.
-_AT_ONCE = 4
+_AT_ONCE = 8
 
 
 class ModelsInParts:
@@ -97,7 +97,7 @@ class ModelsInParts:
             self._link,
             lambda _channel: self._stream,
             _AT_ONCE,
-            largest=PART_BYTES,
+            largest=LONGEST_PART_BYTES,
             arguments={"x-stream-offset": parts.offset},
             on_message=self._got,
         )

@@ -34,7 +34,7 @@ from fluffle.schemas.codec import MAX_BODY_BYTES, MAX_MESSAGE_BYTES, Buffer
 #: How long a healthy broker takes at most to confirm a message, in seconds.
 SILENT_S = 30.0
 #: How many parts of a message may be in flight.
-_PARTS_AT_ONCE = 4
+_PARTS_AT_ONCE = 8
 
 
 class _State(Enum):

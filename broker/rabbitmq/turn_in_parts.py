@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from fluffle.broker.parts import MISSING_S, NAME, PART_BYTES, InMemory, Parts, ReceivedParts
+from fluffle.broker.parts import LONGEST_PART_BYTES, MISSING_S, NAME, InMemory, Parts, ReceivedParts
 from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.consumer import Consumer
 from fluffle.broker.transport import Envelope
 
 #: How many parts may be in flight. The broker also sends parts of later turns, which are dropped.
-_AT_ONCE = 2
+_AT_ONCE = 8
 
 
 class TurnInParts:
@@ -26,7 +26,7 @@ class TurnInParts:
             link,
             lambda _channel: stream,
             _AT_ONCE,
-            largest=PART_BYTES,
+            largest=LONGEST_PART_BYTES,
             arguments={"x-stream-offset": parts.offset},
             on_message=self._got,
         )

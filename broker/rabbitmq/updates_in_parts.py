@@ -19,9 +19,9 @@ from pika.exceptions import ChannelClosedByBroker
 from fluffle.base.sizes import human_bytes
 from fluffle.broker.parts import (
     FORGOTTEN_S,
+    LONGEST_PART_BYTES,
     MISSING_S,
     PART,
-    PART_BYTES,
     InFile,
     Parts,
     ReceivedParts,
@@ -38,7 +38,7 @@ from fluffle.schemas.codec import MAX_BODY_BYTES
 _log = logging.getLogger(__name__)
 
 #: How many parts may wait in the inbox.
-_AHEAD = 8
+_AHEAD = 16
 #: How many parts may be unacked.
 _ANY_NUMBER = 2**31
 #: The time after which the queue is bound again, in seconds. The queue must be bound again because
@@ -75,7 +75,7 @@ class PartsConsumer(Consumer):
         self._parts = topology.parts
         self._declaration = OptionalQueue(self._parts)
         super().__init__(
-            link, self._declare, _ANY_NUMBER, largest=PART_BYTES, declares=self._declaration
+            link, self._declare, _ANY_NUMBER, largest=LONGEST_PART_BYTES, declares=self._declaration
         )
         self._ahead = 0  # do not subscribe before ``begin``
 

@@ -80,13 +80,3 @@ def test_waits_are_read_from_journals(load: Any, tmp_path: Path) -> None:
     waits = load._waits([journal], 10, 20)
     assert waits.during == 1
     assert waits.over_s == [11]
-
-
-@pytest.mark.rabbitmq
-@pytest.mark.thorough
-def test_the_benchmark_of_models_in_parts_runs() -> None:
-    small = ["--megabytes", "20", "--workers", "1", "--versions", "3"]
-    command = [sys.executable, str(FOLDER / "measure.py"), "parts", *small]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "3 versions from 3 updates" in done.stdout

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from fluffle.base.cores import cores
+from fluffle.base.memory import lack_of_memory
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
 from fluffle.schemas.run_status import TRAINED_ON
@@ -30,6 +31,9 @@ from fluffle.worker.services.slot import Slot, SlotContext
 from fluffle.worker.services.slot_processes import SlotProcesses
 
 _log = logging.getLogger(__name__)
+
+#: The least memory of a slot, in models: the weights that it trains, and its update.
+_SLOT_COPIES = 2
 
 
 def thread_of(
@@ -126,6 +130,8 @@ class WorkerService(Service):
             self._on_model(model, size)
             if not model.final and joined != model.run:
                 self._join(model, joined)
+                if lack := lack_of_memory(size, _SLOT_COPIES * self._slots, "WORKER_MEMORY"):
+                    _log.warning("%s", lack)
                 joined = model.run
             elif model.final and joined is not None:
                 self._emit(model.run, kind="left")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
+import math
 import resource
 import sys
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import psutil
+
+from fluffle.base.sizes import GB, human_bytes
 
 
 class _Names(NamedTuple):
@@ -75,6 +78,23 @@ def _control_groups(root: Path) -> Iterator[tuple[Path, _Names]]:
         own = PurePosixPath(path.lstrip("/"))
         for group in (own, *own.parents):
             yield top / group, _V1 if controllers else _V2
+
+
+def lack_of_memory(model_bytes: int, copies: int, variable: str) -> str | None:
+    """Returns a warning if this process has no memory for further copies of a model; else None.
+
+    variable: the variable that sets the limit of this process in compose.
+    """
+    total, free = memory()
+    needed = copies * model_bytes
+    if needed <= free:
+        return None
+    enough = math.ceil((total - free + needed) / GB)
+    return (
+        f"a model of {human_bytes(model_bytes)} needs at least {human_bytes(needed)} more memory, "
+        f"but only {human_bytes(free)} are free, so the system may end this process. Give it more "
+        f"memory; with compose, set {variable}={enough}g in .env"
+    )
 
 
 def peak_memory() -> int:

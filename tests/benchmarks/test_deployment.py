@@ -1,0 +1,22 @@
+"""The benchmark of deployments runs, and bounds the copies of a model in real processes."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCRIPT = Path(__file__).parents[2] / "benchmarks" / "deployment" / "measure.py"
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.thorough
+def test_a_worker_and_the_aggregator_hold_few_models(tmp_path):
+    options = ["--sizes", "0.4", "100", "--rounds", "2", "--only", "limit", "fluffle"]
+    command = [sys.executable, SCRIPT, *options, "--folder", tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr  # the script checks the last model
+    rows = [line.strip("| ").split(" | ") for line in done.stdout.splitlines()]
+    copies = {row[0]: row[-1] for row in rows}
+    assert 1 < float(copies["worker"]) <= 3.5
+    assert 3 < float(copies["aggregator"]) <= 6

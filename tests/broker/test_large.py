@@ -1,0 +1,109 @@
+"""Large models and updates on a broker that would also accept them whole."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import tracemalloc
+
+import numpy as np
+import pytest
+
+from fluffle.base.sizes import MIB
+from fluffle.broker import Envelope
+from fluffle.broker.admin.permissions import of_aggregator
+from fluffle.broker.parts import LARGE_BYTES, LONGEST_PART_BYTES, Parts
+from fluffle.broker.rabbitmq.broker import RabbitMQBroker
+from fluffle.schemas import ClientUpdate, RunStamp
+from tests.broker.conftest import PATIENCE_S, STARTED
+
+pytestmark = pytest.mark.rabbitmq
+
+
+def update_of(size):
+    array = np.arange(size // 4, dtype=np.float32)
+    run = RunStamp(run_id="run", run_started=STARTED, epoch=1)
+    origin = {"update_id": "run:1:0", "client": "0", "turn": 1, "base_version": 0, "worker": "w"}
+    tensors = {"trainable/0": array}
+    return Envelope.of(ClientUpdate(run=run, **origin, sends="delta", examples=1, tensors=tensors))
+
+
+def test_no_process_copies_a_whole_message(rabbit, ports, model):
+    leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
+    leader.consume(8)
+    update = update_of(96 * MIB)
+    version = dataclasses.replace(model(1), content=update.content)
+    # Sender and receiver share this process. The mapping that receives a message is not traced.
+    tracemalloc.start()
+    try:
+        worker.submit(update)
+        received = [leader.receive(PATIENCE_S).envelope]
+        leader.publish_model(version)
+        received.append(worker.wait_model(None, PATIENCE_S))
+        arrays = [envelope.message().tensors["trainable/0"] for envelope in received]
+        hashes = {envelope.sha256() for envelope in (update, *received)}
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < update.size / 2
+    assert len(hashes) == 1
+    assert all(np.array_equal(array, update.content.tensors["trainable/0"]) for array in arrays)
+
+
+def test_the_long_parts_of_earlier_releases_arrive(rabbit, ports):
+    leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
+    leader.consume(8)
+    update = update_of(2 * LONGEST_PART_BYTES)
+    parts = Parts.anew(update.size)
+    assert worker._publisher.takes_parts(rabbit.topology.parts.route)
+    worker._publisher.publish(rabbit.topology.parts.route, parts.cut(update, 4 * MIB))
+    worker._submit(parts.notice(update))
+    assert leader.receive(PATIENCE_S).envelope.body == update.body
+
+
+def test_without_the_queues_for_parts_they_are_sent_whole(rabbit, ports, model, said):
+    # Given an aggregator that may not make these queues
+    name = rabbit.topology.federation
+    rights = dataclasses.astuple(of_aggregator(rabbit.topology))
+    rabbit.node.ctl("add_user", name, "word")
+    rabbit.node.ctl("set_permissions", name, *(re.sub(r"\|[^|]*parts", "", one) for one in rights))
+    url = f"amqp://{name}:word@127.0.0.1:{rabbit.node.tcp_port}/%2F"
+    leader, worker = ports.leader(RabbitMQBroker(url, name)), ports.worker(rabbit.broker)
+    leader.consume(8)
+    # When large messages are sent, twice
+    for number in (1, 2):
+        version, update = model(number, size=LARGE_BYTES), update_of(LARGE_BYTES)
+        leader.send_ahead(version)
+        leader.publish_model(version)
+        worker.submit(update)
+        # Then they arrive, and nobody waits for a queue
+        assert worker.wait_model((STARTED, 1, number - 1, 0), PATIENCE_S).body == version.body
+        assert leader.receive(PATIENCE_S).envelope.body == update.body
+    assert not [line for line in said if "no queue receives" in line]
+
+
+def test_a_model_whose_parts_are_gone_arrives_when_it_is_published_again(
+    rabbit, ports, model, said, until
+):
+    # Given a notice whose place in the stream holds other parts
+    leader, version = ports.leader(rabbit.broker), model(2, size=LARGE_BYTES)
+    leader.publish_model(model(1, size=LARGE_BYTES))
+    leader._models._publish(Parts.anew(version.size).notice(version))
+    worker = ports.worker(rabbit.broker)
+    until(lambda: any("deleted parts of a model" in line for line in said))
+    # When the leader publishes the same model again
+    leader.publish_model(version)
+    # Then the worker has it
+    assert worker.wait_model((STARTED, 1, 1, 0), PATIENCE_S).body == version.body
+
+
+def test_a_model_that_is_published_again_is_not_kept_twice(rabbit, ports, model, until):
+    leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
+    version = model(1, size=LARGE_BYTES)
+    leader.publish_model(version)
+    first = worker.wait_model(None, PATIENCE_S)
+    leader.send_ahead(version)
+    until(lambda: (second := worker._in_parts._gathered) is not None and second.complete)
+    leader.publish_model(version)
+    until(lambda: worker._in_parts._gathered is None)
+    assert worker.newest_model() is first
