@@ -11,8 +11,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+import fluffle as fl
 from fluffle.broker.admin.node import Node
 from tests.chaos.sceptic import doubts, in_queues
 from tests.integration.processes import PATIENCE_S, version, wait_until
@@ -20,6 +22,7 @@ from tests.toy import TASK
 
 #: From this one on releases work with each other.
 EARLIER = "6f1d0fa"
+RELEASE_0_3 = "5e5d2ac1"
 ROOT = Path(__file__).parents[2]
 EXPERIMENT = """
 [experiment]
@@ -44,18 +47,45 @@ class Slow(Clouds):
         time.sleep(0.05)
         return super().train(*given)
 """
+#: 20 MB, which this release sends in parts. A training ends only when two workers have begun one.
+LARGE = """
+import os, pathlib, time
+import numpy as np
+from fluffle import ArrayTask
+
+class Large(ArrayTask):
+    def weights(self):
+        return {"w": np.arange(5_000_000, dtype=np.float32)}
+    def train(self, weights, client, rng, state):
+        pathlib.Path(f"{os.getpid()}.trains").touch()
+        while len([*pathlib.Path().glob("*.trains")]) < 2:
+            time.sleep(0.05)
+        return {"w": weights["w"] + 2 * int(client)}, 1, {}, None
+    def evaluate(self, weights):
+        return {}
+"""
+ROUNDS = """
+experiment = {versions = 3}
+task = {name = "large.py:Large", clients = 2}
+participation = {mode = "cohort"}
+aggregation = {strategy = "fedavg", deadline_s = 600.0}
+evaluation = {every_updates = 0}
+"""
 
 
 @pytest.fixture(scope="module")
 def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The earlier release, from the history of this repository."""
-    folder = tmp_path_factory.mktemp("earlier")
+    return checked_out(EARLIER, tmp_path_factory.mktemp("earlier"))
+
+
+def checked_out(commit: str, folder: Path) -> Path:
+    """An earlier release, from the history of this repository."""
     with (folder / "tree.tar").open("wb") as file:
         made = subprocess.run(
-            ["git", "archive", EARLIER], cwd=ROOT, stdout=file, stderr=subprocess.PIPE
+            ["git", "archive", commit], cwd=ROOT, stdout=file, stderr=subprocess.PIPE
         )
     if made.returncode:
-        pytest.skip(f"this clone has no commit {EARLIER}: git fetch --unshallow")
+        pytest.skip(f"this clone has no commit {commit}: git fetch --unshallow")
     with tarfile.open(folder / "tree.tar") as tree:
         tree.extractall(folder, filter="tar")
     return folder
@@ -132,6 +162,29 @@ def test_a_federation_is_upgraded_under_load_and_nothing_is_lost(
     # Then whatever was confirmed is in a version, or in a queue
     journals = [tmp_path / "old.j", tmp_path / "new.j"]
     assert doubts(out, journals, in_queues(rabbitmq.url, federation)) == []
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("leads", ["this", "earlier"])
+def test_workers_of_two_releases_train_a_large_model(
+    tmp_path: Path, rabbitmq: Node, federation: str, stack: ExitStack, leads: str
+) -> None:
+    (tmp_path / "large.py").write_text(LARGE)
+    (tmp_path / "rounds.toml").write_text(ROUNDS)
+    (tmp_path / "earlier").mkdir()
+    earlier = checked_out(RELEASE_0_3, tmp_path / "earlier")
+    releases = {"this": ROOT / "src", "earlier": earlier / "src"}
+    place = ("--broker", rabbitmq.url, "--federation", federation)
+    lead = ("aggregator", "rounds.toml", "--out", "run")
+    processes = [Process(releases[leads], tmp_path, "leader", *lead, *place)]
+    for name, release in releases.items():
+        processes.append(Process(release, tmp_path, name, "worker", "--slots", 1, *place))
+    for one in processes:
+        stack.callback(one.process.kill)
+    for one in processes:
+        assert one.process.wait(PATIENCE_S) == 0, one.output
+    weights = fl.load(tmp_path / "run").weights()["trainable/w"]
+    assert np.array_equal(weights, np.arange(5_000_000) + 3)
 
 
 def _text(file: Path) -> str:
