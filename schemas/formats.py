@@ -16,5 +16,6 @@ MESSAGES = 1
 #: the ledger stores it as ``PRAGMA user_version``.
 LEDGER = 5
 #: The format of a simulation's checkpoint. New state needs no new number (``fluffle.base.saved``).
-#: State that gets another meaning gets another stored name.
-CHECKPOINT = 1
+#: State that gets another meaning gets another stored name. Since 2, the archive may refer to the
+#: files beside it, instead of having their contents.
+CHECKPOINT = 2

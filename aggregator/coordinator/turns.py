@@ -168,6 +168,12 @@ class Turns:
         """
         return self._sampled == version and not self.open
 
+    def state_of(self, client: str) -> str | None:
+        """Returns the name of the state from which the client's next turn continues. Returns None
+        if clients keep no state.
+        """
+        return None if self._states is None else self._states.get(client, "")
+
     def superseded(self, update: ClientUpdate) -> bool:
         """Returns whether this update started from an old state of its client. This is the case if
         another update of the client was counted after this training began. The result is always
@@ -175,7 +181,7 @@ class Turns:
         """
         if self._states is None or not update.client.isdecimal():
             return False
-        return update.after != self._states.get(update.client, "")
+        return update.after != self.state_of(update.client)
 
     def too_soon(self, update: ClientUpdate, version: int) -> bool:
         """Returns whether the selection forbids this update in the next version. For example, a
@@ -409,7 +415,7 @@ class Turns:
             turn=self.next,
             version=version,
             exact_version=self._cohort_mode,
-            after=None if self._states is None else self._states.get(client, ""),
+            after=self.state_of(client),
         )
         self.next += 1
         return self._add(assignment, now)

@@ -26,7 +26,7 @@ NOT_SAVED = {
     "Clock": "",
     "Arrivals": "_always_there _clients _count _next_start _service",
     "Clients": """trainings _at_work _counts _events _log _meanwhile _patience_s _pool _sized
-        _states _submit _tell_lost""",
+        _states _submit _tell_lost needed_states""",
     "SimulatedDevices": "_devices",
     "Evaluations": "_events _log _next_timer _submit _trainings",
     "Cadence": "_ended",

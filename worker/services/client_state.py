@@ -24,7 +24,8 @@ version)::
 So even after a crash, SCAFFOLD's c is the mean of all c_i. For each client, a worker keeps the
 state from which the client's newest turn started. The worker also keeps the previous state, because
 a restarted aggregator may return to this state. Finally, the worker keeps up to ``SPARE`` newer
-states, because the server may name any of these states next.
+states, because the server may name any of these states next. A simulation knows what the server
+has decided, and deletes more (``fluffle.simulation.needed_states``).
 
 A worker may lack a state. For example, another machine without a shared folder may have made the
 state, or a killed process may have had the state in its memory. Without its old state, a client
@@ -44,13 +45,14 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from fluffle.base.durable import sync
+from fluffle.base.links import link_or_copy
 from fluffle.base.sizes import MIB
 from fluffle.schemas import DecodeError, Tensors, UserError
-from fluffle.schemas.codec import pack, unpack
+from fluffle.schemas.codec import packed, unpack
 from fluffle.worker.datasets.cache import home_folder
 
 #: A worker keeps at most this number of states that were made from the same earlier state. If a
@@ -133,18 +135,38 @@ class ClientStates:
             while self._held and self.held_bytes > self._limit:
                 self._spill(next(iter(self._held)))
 
-    def all(self, run_id: str) -> Iterator[tuple[str, str, str, Tensors]]:
-        """Yields all states of a run, each client's oldest first: the client, the state's name, the
-        name of the previous state, and the tensors. Raises: as ``load``.
+    def put_file(self, run_id: str, client: str, name: str, file: Path, after: str) -> None:
+        """As ``put``, for a state in a file like those that ``file`` returns. The file stays."""
+        key = (run_id, client)
+        with self._lock:
+            if key in self._held:  # states in memory count as newer than those in files
+                self._spill(key)
+            with self._new_file(key, f"{name}-{after}") as temporary:
+                link_or_copy(file, temporary)
+
+    def file(self, run_id: str, client: str, name: str) -> Path | None:
+        """Returns the file of this state. Returns None if the state is in memory, or is missing.
+
+        Such a file is replaced or deleted, but never changed. So a hard link keeps the state.
         """
+        key = (run_id, client)
+        with self._lock:
+            if name in self._held.get(key, {}):
+                return None
+            return next(iter(self._paths(key, name)), None)
+
+    @property
+    def folder(self) -> Path:
+        """The folder in which the files are or will be. It may not exist yet."""
+        return self._root or Path(tempfile.gettempdir())
+
+    def clients(self, run_id: str) -> list[str]:
+        """Returns the clients that have saved a state in this run."""
         with self._lock:
             clients = {client for run, client in self._held if run == run_id}
             if self._root is not None:
                 clients |= {path.name for path in (self._root / run_id).glob("*")}
-        for client in sorted(clients):
-            for name, after in self.names(run_id, client).items():
-                if (state := self.load(run_id, client, name)) is not None:
-                    yield client, name, after, state
+        return sorted(clients)
 
     def size(self, run_id: str) -> int:
         """Returns about how many bytes the states of a run have, in memory and in files."""
@@ -193,6 +215,15 @@ class ClientStates:
         self.held_bytes -= sum(_size(state) for _, state in self._held.pop(key).values())
 
     def _write(self, key: _Key, stem: str, state: Tensors) -> None:
+        with self._new_file(key, stem) as temporary, temporary.open("wb") as file:
+            file.writelines(packed({}, state))
+            if not self._limit:
+                file.flush()
+                sync(file.fileno())
+
+    @contextmanager
+    def _new_file(self, key: _Key, stem: str) -> Iterator[Path]:
+        """Yields a path. The file that the caller makes there becomes the client's newest state."""
         if self._root is None:
             self._temporary = tempfile.TemporaryDirectory(prefix="fluffle-")
             self._root = Path(self._temporary.name)
@@ -202,11 +233,7 @@ class ClientStates:
             path.parent.mkdir(
                 mode=0o700, parents=True, exist_ok=True
             )  # states reveal something about the data
-            with temporary.open("wb") as file:
-                file.write(pack({}, state))
-                if not self._limit:
-                    file.flush()
-                    sync(file.fileno())
+            yield temporary
             # The times order a client's states, and a file system's own clock is too coarse.
             os.utime(temporary, ns=(time.time_ns(),) * 2)
             temporary.rename(path)

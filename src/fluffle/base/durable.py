@@ -23,6 +23,12 @@ def sync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
+def sync_file(path: Path) -> None:
+    """As ``sync``, for a file that is not open."""
+    with path.open("rb") as file:
+        sync(file.fileno())
+
+
 def sync_folder(folder: Path) -> None:
     """Make sure that new and renamed files in a folder survive a loss of power."""
     descriptor = os.open(folder, os.O_RDONLY)

@@ -1,6 +1,7 @@
 """Writes the checkpoint of a simulation, and returns a run folder to it.
 
-    .checkpoint/7/state.zip      the values in memory (``state``), and the clients' states
+    .checkpoint/7/state.zip      the values in memory (``state``), and the list of clients' states
+    .checkpoint/7/states/        hard links to large states of clients (``stored_states``)
     .checkpoint/7/ledger.sqlite  a copy of the ledger, with its hash
     .checkpoint/7/weights/       hard links to the files in ``weights/``, which the run may delete
 
@@ -27,13 +28,14 @@ from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES
 from fluffle.aggregator.ledger.seal import changed, is_sealed
 from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.ledger.weights import SUFFIX, WEIGHTS, Store
-from fluffle.base.durable import replace_file, sync, sync_folder
+from fluffle.base.durable import replace_file, sync_file, sync_folder
+from fluffle.base.links import link_or_copy
 from fluffle.helper.ledger import LEDGER as HELPER_LEDGER
 from fluffle.helper.service import FOLDER as HELPER
-from fluffle.schemas import DecodeError, Experiment, UserError, formats
-from fluffle.schemas.codec import packed, unpack
+from fluffle.schemas import DecodeError, Experiment, Tensors, UserError, formats
 from fluffle.simulation.events import EVENTS
 from fluffle.simulation.state import RECORDS, knows, layout
+from fluffle.simulation.stored_states import check_states, load_states, save_states
 from fluffle.simulation.values import read_value, write_value
 from fluffle.worker.services.client_state import STATES, ClientStates
 
@@ -41,7 +43,6 @@ CHECKPOINT = ".checkpoint"
 _NEW = "new"
 _STATE = "state.zip"
 _ABOUT = "about.json"
-_CLIENTS = "clients/"
 _OTHER_RELEASE = "another release of Fluffle wrote its checkpoint"
 #: What reading a damaged archive can raise. RuntimeError: a flag says that an entry is encrypted.
 _DAMAGE = (BadZipFile, DecodeError, EOFError, KeyError, OSError, RuntimeError, ValueError)
@@ -108,29 +109,20 @@ class Checkpoint:
         for path in (folder / HELPER).glob(f"{HELPER_LEDGER}*"):
             path.unlink()
 
-    def load(self, states: ClientStates, constants: Sequence[Any]) -> Any:
+    def load(self, states: ClientStates, constants: Sequence[Any], cached: Tensors) -> Any:
         """Put the clients' states into ``states``, and return the value that ``save`` has stored.
         Raises: UserError.
         """
         try:
             with ZipFile(self._place / _STATE) as archive:
-                for entry in archive.namelist():
-                    if entry.startswith(_CLIENTS):
-                        self._load_state(archive.read(entry), states)
-                return read_value(archive, RECORDS, constants)
+                load_states(states, self.about.run_id, archive, self._place)
+                return read_value(archive, RECORDS, constants, cached)
         except _DAMAGE as error:
             place = self._folder / CHECKPOINT
             raise UserError(
                 f"The checkpoint in {place} cannot be read. To begin the simulation again, delete "
                 "this folder."
             ) from error
-
-    def _load_state(self, body: bytes, states: ClientStates) -> None:
-        head, tensors = unpack(body)
-        client, name, after = (str(head[key]) for key in ("client", "name", "after"))
-        if not (client + name + after).isalnum():  # they become names of files
-            raise ValueError("a client's state has an invalid name")
-        states.put(self.about.run_id, client, name, tensors or {}, after)
 
     def _read_about(self) -> None:
         with ZipFile(self._place / _STATE) as archive:
@@ -146,7 +138,7 @@ class Checkpoint:
             document = json.loads(archive.read(_ABOUT))
         if not isinstance(document, dict):
             raise ValueError(f"{_ABOUT} has no keys")
-        if document.get("format") != formats.CHECKPOINT:
+        if document.get("format") not in range(1, formats.CHECKPOINT + 1):
             raise Unusable(_OTHER_RELEASE)
         stored = _Document.model_validate(document)
         if not knows(stored.layout):
@@ -157,6 +149,7 @@ class Checkpoint:
         self.experiment = Experiment.stored(stored.about.experiment)
         self._sizes = stored.sizes
         self._weights = stored.weights
+        self._entries = entries
 
     def _check_files(self) -> None:
         ledger = self._place / LEDGER
@@ -169,6 +162,7 @@ class Checkpoint:
             raise ValueError("the weights have changed")
         if any(not 0 <= size <= sizes.get(name, -1) for name, size in self._sizes.items()):
             raise ValueError("a file is shorter than it was")
+        check_states(self._entries, self._place)
 
 
 class _Document(BaseModel):
@@ -186,12 +180,18 @@ class _Document(BaseModel):
 
 
 def save(
-    folder: Path, about: About, value: Any, states: ClientStates, constants: Sequence[Any]
+    folder: Path,
+    about: About,
+    value: Any,
+    states: ClientStates,
+    constants: Sequence[Any],
+    cached: Tensors,
 ) -> None:
     """Replace the checkpoint in a run folder. Raises: OSError, UserError, NotPlain.
 
-    value, constants: as for ``write_value``.
+    value, constants: as for ``write_value``. cached: arrays that the weights files already have.
     """
+    previous = next(reversed(_places(folder)), None)
     with _replacing(folder) as new:
         copy_ledger(folder, new, shown=new)
         _link_weights(folder, new)
@@ -205,16 +205,12 @@ def save(
         )
         (new / _STATE).touch(0o600)  # states and updates reveal something about the data
         with ZipFile(new / _STATE, "w") as archive:
-            write_value(archive, value, RECORDS, constants)
-            for number, (client, name, after, tensors) in enumerate(states.all(about.run_id)):
-                with archive.open(f"{_CLIENTS}{number}", "w", force_zip64=True) as entry:
-                    head = {"client": client, "name": name, "after": after}
-                    entry.writelines(packed(head, tensors))
+            write_value(archive, value, RECORDS, constants, cached)
+            save_states(states, about.run_id, archive, new, previous)
             document.entries = archive.namelist()
             archive.writestr(_ABOUT, document.model_dump_json())
         for path in (new / _STATE, *_weights(new), *growing.values()):
-            with path.open("rb") as file:
-                sync(file.fileno())
+            sync_file(path)
         sync_folder(new / WEIGHTS)
 
 
@@ -257,9 +253,6 @@ def _link_weights(folder: Path, to: Path) -> None:
     """Give the folder ``to`` the same weights files. Such a file never changes."""
     (to / WEIGHTS).mkdir(exist_ok=True)
     for path in _weights(folder):
-        link = to / WEIGHTS / path.name
-        link.unlink(missing_ok=True)
-        try:
-            link.hardlink_to(path)
-        except OSError:  # some file systems have no hard links
-            shutil.copyfile(path, link)
+        target = to / WEIGHTS / path.name
+        target.unlink(missing_ok=True)
+        link_or_copy(path, target)

@@ -38,6 +38,7 @@ from fluffle.schemas.codec import encoded_size
 from fluffle.simulation.bundles import Bundle
 from fluffle.simulation.events import EventLog, Events
 from fluffle.simulation.jobs import WORKER, InitialJob, TurnStart
+from fluffle.simulation.needed_states import NeededStates
 from fluffle.simulation.trainings import PendingTraining, Trainings
 from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.per_plan import PerPlan
@@ -137,6 +138,7 @@ class Clients:
         self._pool = trainings.pool
         self._log = log
         self._states = trainings.states
+        self.needed_states = NeededStates(trainings.states)
         self._patience_s = patience_s
         self._submit = submit
         self._tell_lost = lost
@@ -197,6 +199,7 @@ class Clients:
         """Begin the turn that this message issues, at the present virtual time."""
         assert isinstance(assignment, Assignment)
         turn = InFlight(assignment, self._events.now, self._devices.lost_before(assignment))
+        self.needed_states.began(turn)
         turn.actions = self._actions_of(turn)
         self._go_on(turn, None)
 
@@ -205,6 +208,7 @@ class Clients:
         if not turn.replies:
             self._end(turn)
             return
+        self.needed_states.began(turn)
         turn.actions = self._actions_of(turn)
         action = next(turn.actions)
         for reply in turn.replies[1:]:
@@ -391,6 +395,7 @@ class Clients:
         self._submit(answer)
 
     def _end(self, turn: InFlight) -> None:
+        self.needed_states.ended(turn)
         if turn.begun is not None and not turn.answered:
             self._events.at(turn.at, partial(self._lost, turn, turn.begun), turn)
 

@@ -31,6 +31,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import UserError
 from fluffle.simulation.checkpoints import CHECKPOINT
 from fluffle.simulation.events import EVENTS
+from fluffle.worker.services.client_state import STATES
 
 _log = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ _log = logging.getLogger(__name__)
 #: moving is interrupted, the next start finds the ledger, and moves the remaining parts.
 _RUN = (
     CHECKPOINT,
+    STATES,
     UPDATES,
     WEIGHTS,
     *provenance.FILES,

@@ -22,7 +22,7 @@ from pydantic import BaseModel
 
 from fluffle.base.errors import UserError, describe
 from fluffle.base.saved import Saved, saved
-from fluffle.schemas.tensors import DTYPES, Array, dtype_name, raw
+from fluffle.schemas.tensors import DTYPES, Array, Tensors, dtype_name, raw
 
 _VALUES = "values.json"
 _PLAIN = (type(None), bool, int, float, str)
@@ -47,23 +47,33 @@ def names_of(kind: type[Any]) -> Saved:
 
 
 def write_value(
-    archive: ZipFile, value: Any, records: Mapping[str, type], constants: Sequence[Any] = ()
+    archive: ZipFile,
+    value: Any,
+    records: Mapping[str, type],
+    constants: Sequence[Any] = (),
+    named: Tensors | None = None,
 ) -> None:
     """Write a value into the archive. Raises: NotPlain, OSError.
 
     records: the classes whose objects the value may contain, by their stored names.
     constants: objects that are not stored, because the reader brings its own.
+    named: arrays of which only the names are stored. The reader brings them, in the order of rows.
     """
-    writer = _Writer(archive, records, constants)
+    writer = _Writer(archive, records, constants, named or {})
     root = writer.encoded(value)
     archive.writestr(_VALUES, json.dumps({"root": root, "shared": writer.shared}))
 
 
-def read_value(archive: ZipFile, records: Mapping[str, type], constants: Sequence[Any] = ()) -> Any:
+def read_value(
+    archive: ZipFile,
+    records: Mapping[str, type],
+    constants: Sequence[Any] = (),
+    named: Tensors | None = None,
+) -> Any:
     """Returns the value that ``write_value`` has written. Raises: ValueError, OSError."""
     try:
         document = json.loads(archive.read(_VALUES))
-        reader = _Reader(archive, records, constants)
+        reader = _Reader(archive, records, constants, named or {})
         for kind, *rest in document["shared"]:
             reader.add_shared(kind, rest)
         return reader.decoded(document["root"])
@@ -73,9 +83,14 @@ def read_value(archive: ZipFile, records: Mapping[str, type], constants: Sequenc
 
 class _Writer:
     def __init__(
-        self, archive: ZipFile, records: Mapping[str, type], constants: Sequence[Any]
+        self,
+        archive: ZipFile,
+        records: Mapping[str, type],
+        constants: Sequence[Any],
+        named: Tensors,
     ) -> None:
         self._archive = archive
+        self._names = {id(array): name for name, array in named.items() if not np.isfortran(array)}
         self._records = {kind: (name, names_of(kind)) for name, kind in records.items()}
         self._constants = constants
         #: The encoded arrays and records. An entry refers only to earlier entries.
@@ -87,6 +102,8 @@ class _Writer:
         kind = type(value)
         if kind in _PLAIN:
             return value
+        if id(value) in self._names:
+            return ["named", self._names[id(value)]]
         if kind in self._records or isinstance(value, np.ndarray):
             return ["shared", self._number(value)]
         if kind in (list, tuple, set):
@@ -130,9 +147,14 @@ class _Writer:
 
 class _Reader:
     def __init__(
-        self, archive: ZipFile, records: Mapping[str, type], constants: Sequence[Any]
+        self,
+        archive: ZipFile,
+        records: Mapping[str, type],
+        constants: Sequence[Any],
+        named: Tensors,
     ) -> None:
         self._archive = archive
+        self._named = named
         self._records = {name: (kind, names_of(kind)) for name, kind in records.items()}
         self._constants = constants
         self._shared: list[Any] = []
@@ -157,6 +179,8 @@ class _Reader:
                 return self.decoded(array)[()]
             case ["error", str(text)]:
                 return UserError(text)
+            case ["named", name]:
+                return self._named[name]
             case ["constant", number]:
                 return self._constants[number]
         raise ValueError("a value has an unknown kind")

@@ -22,13 +22,16 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.leader import Leader
+from fluffle.aggregator.ledger.client_cache import PREFIX
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
+from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.executors.interface import Elsewhere
 from fluffle.helper.service import own_helper
-from fluffle.schemas import Experiment, GlobalModel, Plan, UserError
+from fluffle.schemas import Experiment, GlobalModel, Plan, Tensors, UserError
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.simulation.arrivals import Arrivals
 from fluffle.simulation.checkpoints import About, Checkpoint, save
@@ -38,6 +41,7 @@ from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
 from fluffle.simulation.own_state import OwnState
 from fluffle.simulation.pool import Pool
 from fluffle.simulation.port import DirectPort
+from fluffle.simulation.room import check_room
 from fluffle.simulation.schedule import Schedule
 from fluffle.simulation.state import put_back, state_of
 from fluffle.simulation.trainings import Trainings
@@ -169,7 +173,9 @@ class VirtualRun:
     # ---- the loop
 
     def _loop(self, pool: Pool) -> None:
+        knows_room = False
         while (leader := self.service.leader) is not None and leader.outcome is None:
+            knows_room = knows_room or check_room(leader.coordinator, self._folder, self._states)
             stops = self._stop.is_set() or pool.lost is not None
             if leader.coordinator.phase == "running" and (stops or self._is_due(leader)):
                 can_continue = self._save(leader)
@@ -199,6 +205,7 @@ class VirtualRun:
 
     def _settle(self) -> None:
         """Handle all messages, timers, new turns and models that are due now."""
+        before = self._clients.model
         busy = True
         while busy:
             while self._pump():
@@ -213,6 +220,9 @@ class VirtualRun:
             # The turns start first, so their clients train while the loop waits for the evaluation.
             if evaluation is not None:
                 self._evaluations.schedule(evaluation)
+        coordinator = self.service.coordinator
+        if self._clients.model is not before and coordinator and not self._port.answers:
+            self._clients.needed_states.drop_others(coordinator)
 
     def _begin_version(self, model: GlobalModel) -> DueEvaluation | None:
         """Give a new model to the clients. If an evaluation is due, begin it, and return it."""
@@ -285,8 +295,9 @@ class VirtualRun:
             wall_s=self.earlier_s + began - self._started,
             own_state=self._own_state.changed_attribute(),
         )
+        constants = coordinator.run, coordinator.plan
         try:
-            save(self._folder, about, value, self._states, (coordinator.run, coordinator.plan))
+            save(self._folder, about, value, self._states, constants, _cached(coordinator))
         except (OSError, UserError, NotPlain) as error:
             _log.warning(
                 f"The simulation has not saved a checkpoint of version {about.version} ({error}). "
@@ -302,7 +313,9 @@ class VirtualRun:
         assert leader is not None
         coordinator = leader.coordinator
         # Stored messages get the epoch of this start, and a plan with the present paths.
-        value = checkpoint.load(self._states, (coordinator.run, coordinator.plan))
+        constants = coordinator.run, coordinator.plan
+        value = checkpoint.load(self._states, constants, _cached(coordinator))
+        self._clients.needed_states.restored(coordinator.run.run_id)
         for name, part in self._parts(leader).items():
             put_back(part, value["parts"][name])
         assert self._clients.model is not None
@@ -316,6 +329,14 @@ class VirtualRun:
             self._clients.regroup(turns, size)
         for answer in value["answers"]:
             self._port.submit(answer)
+
+
+def _cached(coordinator: Coordinator) -> Tensors:
+    """Returns the strategy's arrays for each client that the ledger has in files, from which a new
+    coordinator gets them. A user's strategy may have replaced its arrays since the last version.
+    """
+    state = coordinator.buffer.state if is_built_in(coordinator.experiment) else {}
+    return {key: array for key, array in state.items() if key.startswith(PREFIX)}
 
 
 def takes_time(experiment: Experiment) -> bool:
