@@ -34,6 +34,8 @@ class RunContext:
     description: DataDescription = field(default_factory=DataDescription)
     #: What the task does on a trial batch. None if this process has made no trial.
     trial: Trial | None = None
+    #: Whether the run uses TensorFlow's kernels of oneDNN, as in ``Stage``.
+    onednn: bool | None = None
     #: The layers of the task's Keras model, as JSON. The run folder stores them.
     architecture: str | None = None
     #: Whether the run may continue although its code or its data have changed.

@@ -116,6 +116,9 @@ class Stage(BaseModel, frozen=True):
     data: DataDescription = DataDescription()
     #: None if the release or the engine has made no trial.
     trial: Trial | None = None
+    #: Whether the run began with TensorFlow's kernels of oneDNN. None: Fluffle has not chosen, as
+    #: in releases up to 0.3.0.
+    onednn: bool | None = None
 
     def other_trial(self, now: Trial | None) -> str | None:
         """As ``Trial.change_to``."""

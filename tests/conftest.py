@@ -19,6 +19,7 @@ from hypothesis import settings
 
 from fluffle.base.errors import UserError
 from fluffle.broker.admin.node import find_server
+from fluffle.worker.engines import onednn
 from fluffle.worker.engines.lean_import import lean
 from tests import command_tree, selection  # noqa: F401
 from tests.node import Node
@@ -26,6 +27,10 @@ from tests.node import Node
 # Tests must not fail because the machine is busy.
 settings.register_profile("thorough", deadline=None)
 settings.register_profile("quick", deadline=None, max_examples=25)
+
+# Tests import TensorFlow before Fluffle can choose, and compare their bytes with other processes'.
+if onednn.is_faster():
+    os.environ.setdefault(onednn.VARIABLE, "1")
 
 #: ``make test`` sets this variable if the server runs in a container.
 CONTAINER = "FLUFFLE_TEST_BROKER"

@@ -179,6 +179,7 @@ def write_provenance(run: RunContext, stages: list[Stage], version: int) -> None
         code_sha256=code_sha256(files),
         data=description,
         trial=run.trial,
+        onednn=stages[-1].onednn if stages else run.onednn,
     )
     stages = _followed_by(stages, stage, files, version) if stages else [stage]
     durable = run.clock == "real"

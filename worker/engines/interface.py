@@ -57,6 +57,8 @@ class Engine(ABC):
     chooses_device: ClassVar[bool] = True
     #: Whether the engine is a backend of Keras. A process can use only one such engine.
     uses_keras: ClassVar[bool] = False
+    #: Whether a training may compute with TensorFlow.
+    may_use_tensorflow: ClassVar[bool] = True
     #: Whether a process can train only one client at a time. Several slots then train in
     #: processes instead of threads.
     needs_own_process: ClassVar[bool] = False

@@ -20,6 +20,7 @@ from fluffle.base.cores import cores
 from fluffle.base.sizes import MIB
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
+from fluffle.worker.engines import onednn
 from fluffle.worker.engines.installed import NotInstalled
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.lean_import import lean
@@ -112,6 +113,12 @@ def _set_up(slots: int) -> None:
                     "results. To avoid this difference, start the run before the other code."
                 )
         tf.zeros([])
+        if onednn.imported_with():
+            # Once in a process, TensorFlow prints an error if oneDNN lacks a dtype, although it
+            # then uses its own kernel. Let this happen now, unseen.
+            with tf.device("CPU"):
+                one = tf.ones([1, 1], tf.int32)
+                tf.matmul(one, one)
 
 
 def _pin_keras(engine: str) -> None:
@@ -158,6 +165,8 @@ class _OnImport(MetaPathFinder):
             execute = spec.loader.exec_module
 
             def exec_module(module: ModuleType) -> None:
+                if name == "tensorflow":
+                    onednn.before_import()
                 with quiet_stderr(), lean():
                     execute(module)
                 if self in sys.meta_path:

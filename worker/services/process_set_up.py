@@ -26,6 +26,7 @@ from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.worker.data import readings
+from fluffle.worker.engines import onednn
 from fluffle.worker.engines.hardware import REQUIRE_GPU, take_card
 from fluffle.worker.engines.registry import ENGINES, engine_for
 from fluffle.worker.engines.runtime import configure, engine_in_use
@@ -95,6 +96,8 @@ class ProcessSetUp:
     #: The user's script. Its tasks find their data beside it, and errors name its lines.
     script: str | None
     torch: TorchSettings
+    #: The run's setting. With whole runs, that of the new ones.
+    with_onednn: bool | None
     sender: str
 
     @classmethod
@@ -103,8 +106,10 @@ class ProcessSetUp:
         variables = {name: os.environ.get(name) for name in (registry.DATA, REQUIRE_GPU)}
         if on_cluster:  # processes on this machine inherit them
             variables |= readings.variables()
+        variables[onednn.VARIABLE] = onednn.users_value()
+        with_onednn = onednn.settle() if engine else onednn.imported_with()
         script = getattr(sys.modules["__main__"], "__file__", None)
-        return cls(engine, variables, script, TorchSettings.here(), _THIS_PROCESS)
+        return cls(engine, variables, script, TorchSettings.here(), with_onednn, _THIS_PROCESS)
 
     def __call__(self) -> None:
         if self.sender == _THIS_PROCESS:
@@ -122,11 +127,25 @@ class ProcessSetUp:
             take_card(state_folder())
         elif self.engine and used != self.engine and ENGINES[self.engine].uses_keras:
             raise UserError(f"it has trained with {used}. Restart it to train with {self.engine}.")
+        self._choose_kernels()
         if self.engine:
             configure(1, self.engine)
         self.torch.apply()
         registry.use()
         registry.forget()
+
+    def _choose_kernels(self) -> None:
+        """Raises: UserError if a run's result would depend on which process trains a client."""
+        onednn.take_as_users()
+        if self.engine is None:
+            onednn.give_new_runs(self.with_onednn)
+            return
+        if ENGINES[self.engine].may_use_tensorflow and onednn.lacks(self.with_onednn):
+            raise UserError(
+                "it has imported TensorFlow with other kernels than this run uses. Restart it with "
+                f"{onednn.VARIABLE}={int(not onednn.imported_with())}."
+            )
+        onednn.keep(self.with_onednn)
 
 
 @dataclass(frozen=True)

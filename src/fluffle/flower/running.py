@@ -12,6 +12,7 @@ from fluffle.flower.replaced.running import run_replaced
 from fluffle.flower.replaced.strategies import NAMED
 from fluffle.flower.request import Request
 from fluffle.results.run import Run
+from fluffle.runner.launch import expect_run_in
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.worker.engines.runtime import configure
@@ -23,6 +24,7 @@ def run_app(request: Request) -> Run:
     """Run or resume a Flower app. Raises: UserError; Stopped after Ctrl-C."""
     engine = table_at(request.asked, "training").get("engine")
     # The ServerApp may use the engine before the run begins.
+    expect_run_in(request.out)
     configure(1, engine if engine in ENGINE_NAMES else None)
     for key in request.keys_that_are("idle"):
         _log.warning(f"{key} has no effect on a Flower app. For its own keys, use --run-config.")

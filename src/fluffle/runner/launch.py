@@ -114,6 +114,7 @@ def checked(
     from fluffle.runner.affordable import affordable
     from fluffle.runner.choose_engine import keeping_state, log_choice, resolved
     from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
+    from fluffle.worker.engines import onednn
     from fluffle.worker.engines.dry_run import check
     from fluffle.worker.engines.registry import engine_for, engine_of
     from fluffle.worker.engines.runtime import configure
@@ -125,6 +126,7 @@ def checked(
     code = run.code
     files_of(named_classes(experiment), code)  # as they are now, because they are loaded now
     placement.check(experiment, run.clock)
+    expect_run_in(folder)
     # Fail now if the strategy cannot be loaded.
     make_strategy(experiment, code, is_earlier=run.description.read_as is not None)
     check_folder(folder)
@@ -151,8 +153,11 @@ def checked(
         placement = affordable(placement, experiment, code, run.clock)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
     run = _described(replace(run, experiment=experiment, code=code, data=given_data()))
+    plan = Plan.of(experiment, "delta", code=code)
+    if engine_for(plan).may_use_tensorflow:
+        with as_python_warnings():
+            run = replace(run, onednn=onednn.of_run())
     if is_custom(experiment.task.name):
-        plan = Plan.of(experiment, "delta", code=code)
         run = replace(run, trial=engine_for(plan).trial(plan))
     if initial is not None:
         if not isinstance(initial, Mapping):
@@ -160,6 +165,20 @@ def checked(
         run = replace(run, initial=fitted(initial, experiment, code))
         check_began_with(run)
     return run, placement
+
+
+def expect_run_in(folder: Path | None) -> None:
+    """If this folder has a run, let TensorFlow compute as it did when the run began. Call this
+    before any code of the user, which may import TensorFlow.
+    """
+    from fluffle.aggregator.ledger.provenance import stages_of
+    from fluffle.aggregator.ledger.view import recorded
+    from fluffle.worker.engines import onednn
+
+    if folder and folder.is_dir() and (stages := stages_of(folder, recorded(folder))):
+        onednn.keep(stages[-1].onednn)
+    else:
+        onednn.expect_new_run()
 
 
 def _described(run: RunContext) -> RunContext:

@@ -11,6 +11,7 @@ from fluffle.broker import Broker, Closed
 from fluffle.plugins.registry import FOLDER
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Plan, UserError
+from fluffle.worker.engines import onednn
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.engines.runtime import configure
@@ -118,6 +119,7 @@ class Processes:
         self._logs.mkdir(parents=True, exist_ok=True)
         # Other users can read command lines, and the URL may contain a password.
         environment = {FOLDER: self._code, "FLUFFLE_BROKER": self._url, ENGINE: self._engine}
+        environment |= onednn.for_workers()
         for name, command in self._commands.items():
             words = [*command, "--parent", str(os.getpid())]
             self._processes[name] = start("fluffle", words, self._logs / f"{name}.log", environment)

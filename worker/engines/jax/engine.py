@@ -25,6 +25,7 @@ class JaxEngine(KerasEngine):
     name = "jax"
     title = "JAX"
     extra = "jax"
+    may_use_tensorflow = False
     # A trainer has its own copy of the examples, and a program for each size of client.
     idle_trainers = 3
 

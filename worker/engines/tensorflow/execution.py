@@ -2,9 +2,10 @@
 
 The default executor moves kernels between threads, which costs small models a third of their time.
 The single-threaded executor runs the kernels one by one in the calling thread. But only functions
-on the default executor get oneDNN's kernels, with which convolutions and transformers are twice as
-fast. For these models, each step is therefore a separate single-threaded function, and a loop on
-the default executor calls this function. All other models run single-threaded as a whole.
+on the default executor get oneDNN's kernels (``engines/onednn.py``), with which convolutions and
+transformers are twice as fast. For these models, each step is therefore a separate single-threaded
+function, and a loop on the default executor calls this function. All other models run
+single-threaded as a whole.
 
 The single-threaded executor hangs or crashes on some graphs that call functions (``tf.function``
 within a layer, ``tf.while_loop``). Graphs with such function calls use the default executor. If

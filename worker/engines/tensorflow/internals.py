@@ -1,7 +1,7 @@
 """Every private name of TensorFlow that Fluffle uses. A new release of TensorFlow may change these
 names.
 
-This module does not import TensorFlow.
+To import this module does not import TensorFlow.
 """
 
 from __future__ import annotations
@@ -21,6 +21,13 @@ NOT_INLINED = {"_noinline": True}
 def call_unchecked(function: Graph, inputs: Sequence[Tensor]) -> Any:
     """Call a traced function without comparing the inputs with its signature."""
     return function._call_flat(inputs, function.captured_inputs)
+
+
+def uses_onednn() -> bool:
+    """Returns whether the kernels of oneDNN are on. Imports TensorFlow."""
+    from tensorflow.python.util import _pywrap_util_port
+
+    return bool(_pywrap_util_port.IsMklEnabled())
 
 
 def dtype_behind(handle: Tensor) -> int | None:

@@ -36,6 +36,7 @@ class TorchEngine(Engine):
     extra = "torch"
     idle_trainers = 0  # nothing is compiled, so a new trainer costs little
     suffix = ".safetensors"
+    may_use_tensorflow = False
     needs_own_process = True  # all threads would share PyTorch's random generator
 
     def check_installed(self) -> None:

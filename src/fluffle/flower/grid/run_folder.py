@@ -24,6 +24,7 @@ from fluffle.results.run_folders import locked
 from fluffle.schemas import RunStamp, UserError
 from fluffle.schemas.messages import order
 from fluffle.simulation.recorded import start_over
+from fluffle.worker.engines import onednn
 
 _log = logging.getLogger(__name__)
 
@@ -133,7 +134,7 @@ class RunFolder:
         return is_led_by_app(found.experiment) and not found.counted
 
     def _lead(self) -> None:
-        run = self.run
+        run = replace(self.run, onednn=onednn.of_run())
         ledger = self._ledger
         self._store_experiment()
         with writing(run.folder):
