@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,9 @@ from fluffle.config.sources import resolve
 from fluffle.schemas import Plan
 from fluffle.worker.engines.registry import TORCH, make_slot_trainer
 from fluffle.worker.engines.room import room_for_processes
-from fluffle.worker.training.interface import Job
+from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
+from fluffle.worker.training.interface import Job, Scope
 from tests.worker.engines.torch_tasks import trainer_of
 
 WIDTH = 1024
@@ -39,12 +42,8 @@ def held() -> Iterator[int]:
     standin.limit_memory(0)
 
 
-@pytest.mark.parametrize(("clock", "models"), [("virtual", 1.3), ("real", 2.3)])
-def test_a_run_needs_no_more_models_than_its_trainers(
-    clock: str, models: float, held: int, tmp_path: Path
-) -> None:
-    """Under the real clock, the evaluator has a trainer of its own."""
-    standin.limit_memory(held + int(models * MODEL_BYTES))
+@pytest.mark.parametrize("clock", ["virtual", "real"])
+def test_a_run_needs_one_model(clock: str, held: int, tmp_path: Path) -> None:
     run = fl.run(
         task=fl.torch_task(model, TRAIN, TEST), clients=2, versions=1, mode="cohort", batch_size=4,
         optimizer="sgd", validation=0.0, clock=clock, slots=1, out=tmp_path, progress=False,
@@ -58,6 +57,20 @@ def test_a_slot_that_tries_its_task_needs_one_model(held: int) -> None:
     settings = {"task": fl.torch_task(model, TRAIN, TEST), "clients": 2, "validation": 0.0}
     trainer = make_slot_trainer(Plan.of(resolve({}, settings).experiment, "delta"))
     assert trainer.train(trainer.initial(), Job("0", 1)).examples == 4
+
+
+def test_a_worker_with_processes_evaluates_without_a_model_of_its_own(held: int) -> None:
+    if not torch.cuda.is_available():
+        pytest.skip("only for CUDA")
+    settings = {"task": fl.torch_task(model, TRAIN, TEST), "clients": 2, "validation": 0.0}
+    plan = Plan.of(resolve({}, settings).experiment, "delta")
+    with closing(SlotProcesses(1, serves_evaluator=True)) as processes:
+        evaluator = processes.evaluators_trainer(plan)
+        base = evaluator.initial()
+        here = evaluator.evaluate(base)
+        ProcessTrainer(plan, processes).train(base, Job("0", 1))
+        assert evaluator.evaluate(base, Scope(state_of=ClientStates().newest)) == here
+        assert standin.held() - held < MODEL_BYTES / 10
 
 
 def test_too_little_memory_in_a_training_names_the_remedy(held: int) -> None:

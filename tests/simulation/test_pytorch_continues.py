@@ -68,13 +68,15 @@ def test_the_trial_leaves_a_shared_part_of_the_model_as_it_is(tmp_path: Path) ->
 
     x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
     data = x, (x[:, 0] > 0).long()
-    pretrained = torch.eye(4)
+    pretrained, scale = torch.eye(4), torch.ones(4)
 
     def model() -> torch.nn.Module:
         base = torch.nn.Linear(4, 4)
         base.weight = torch.nn.Parameter(pretrained, requires_grad=False)  # as from_pretrained does
+        base.register_buffer("scale", scale[:])
         return torch.nn.Sequential(base, torch.nn.Linear(4, 2))
 
     task = fl.torch_task(model, data, data)
     run = fl.run(task=task, clients=4, versions=1, clock="virtual", slots=1, out=tmp_path)
     assert torch.equal(run.model[0].weight, torch.eye(4))
+    assert torch.equal(run.model[0].scale, torch.ones(4))

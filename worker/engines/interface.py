@@ -100,6 +100,12 @@ class Engine(ABC):
     def why_no_gpu(self) -> str:
         """Returns why the engine does not use a card that the driver offers, and what to do."""
 
+    def free_models(self) -> int:
+        """Give back the memory of models that nobody uses. Returns the bytes of the newest model,
+        which each process that trains will need. 0: unknown.
+        """
+        return 0
+
     def trainings_on_a_card(self) -> int | None:
         """Returns how many processes can train the newest tried task in the memory of one card.
         None: unknown.

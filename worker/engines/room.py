@@ -18,8 +18,10 @@ def room_for_processes(engine: Engine, evaluates_here: bool = False) -> int:
 
     evaluates_here: whether this process may need a model of its own on a card.
     """
+    model = engine.free_models()
     _, free = memory()
-    room = free // int(psutil.Process().memory_info().rss)
+    # The host keeps a model's frozen weights even if a card has them. This process may need one.
+    room = max(0, free - model) // (int(psutil.Process().memory_info().rss) + model)
     if engine.gpu_name() is None:
         return room
     return min(room, room_on_cards(engine.trainings_on_a_card(), evaluates_here))

@@ -1,7 +1,8 @@
 """Lets the slots of a worker train in other processes, if their engine needs this.
 
 A slot stays a thread, which talks to the broker and keeps the clients' states. Only the training
-goes to a process. If the processes cannot train the task, the threads take turns instead.
+goes to a process. If the processes cannot train the task, the threads take turns instead, with one
+trainer. An evaluator in the same process uses this trainer too, so the process holds one model.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from fluffle.base.logs import silenced
 from fluffle.executors.errors import AtBreakpoint, Broken
@@ -26,7 +28,7 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.schemas.tensors import Spec, misfit, spec
 from fluffle.worker.engines.per_plan import PerPlan
-from fluffle.worker.engines.registry import engine_for, make_slot_trainer
+from fluffle.worker.engines.registry import engine_for, make_slot_trainer, make_trainer
 from fluffle.worker.engines.room import room_for_processes
 from fluffle.worker.services.job_slot import (
     Done,
@@ -44,7 +46,10 @@ from fluffle.worker.training.interrupt import TrainingStopped, watched
 
 _log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 Stop = Callable[[], bool]
+#: The metrics of a version, and the number of examples.
+_Measured = tuple[dict[str, float], int]
 
 
 @dataclass(frozen=True)
@@ -60,9 +65,13 @@ class SlotProcesses:
     serve only this plan. Thread-safe.
     """
 
-    def __init__(self, count: int) -> None:
-        """count: the most processes. With 1, the slots train in this process."""
+    def __init__(self, count: int, serves_evaluator: bool = False) -> None:
+        """count: the most processes. With 1, the slots train in this process.
+        serves_evaluator: whether the run's evaluator uses ``evaluators_trainer``. If not, it may
+            need room on the card.
+        """
         self._count = count
+        self._serves_evaluator = serves_evaluator
         self._reports = Reports()
         self._here = PerPlan(make_slot_trainer)
         self._turn_here = threading.Lock()
@@ -80,9 +89,16 @@ class SlotProcesses:
 
     def trainer(self, plan: Plan) -> LocalTrainer:
         """Returns the trainer of one slot. Raises: UserError."""
-        if self._count > 1 and engine_for(plan).needs_own_process:
+        if not engine_for(plan).needs_own_process:
+            return make_slot_trainer(plan)
+        if self._count > 1:
             return ProcessTrainer(plan, self)
-        return make_slot_trainer(plan)
+        with self.here(plan):  # to build the model is no part of the first training's time
+            return SharedTrainer(plan, self)
+
+    def evaluators_trainer(self, plan: Plan) -> LocalTrainer:
+        """Returns the trainer of an evaluator in this process. Raises: UserError."""
+        return self.trainer(plan) if engine_for(plan).needs_own_process else make_trainer(plan)
 
     def train(self, plan: Plan, base: Tensors, job: Job, stop: Stop) -> TrainingResult | None:
         """As ``LocalTrainer.train``. Returns None if this process must do the training."""
@@ -104,7 +120,20 @@ class SlotProcesses:
             return None
         finally:
             stop_file.unlink(missing_ok=True)
-        return self._result_of(done, time.perf_counter() - started)
+        if (trained := self._result_of(done)) is not None:
+            # For a simulated device, the wait for a process counts.
+            trained.seconds = time.perf_counter() - started
+        return trained
+
+    def evaluate(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured:
+        """As ``LocalTrainer.evaluate``. On a CPU, this process measures, because trainings may
+        wait for the others. On a card, its model would take the room of one of them.
+        """
+        if engine_for(plan).gpu_name() is not None:
+            with suppress(Broken):  # the next training finds out whether any process works
+                if measured := self._evaluate_on_card(plan, weights, scope):
+                    return measured
+        return self._evaluate_here(plan, weights, scope)
 
     @contextmanager
     def here(self, plan: Plan) -> Iterator[LocalTrainer]:
@@ -134,22 +163,36 @@ class SlotProcesses:
                 return None
             return self._executor.submit(do, partial(_train, self._base, job, stop_file))
 
-    def _result_of(self, done: Done[TrainingResult], seconds: float) -> TrainingResult | None:
+    def _evaluate_on_card(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured | None:
+        with self._lock:  # processes must not start while this one takes its room on the card
+            if self._executor is None or self._base is None or self._base.plan != plan:
+                return self._evaluate_here(plan, weights, scope)
+            # Only an ArrayTask reads the clients' states, which stay in this process.
+            job = partial(_evaluate, plan, weights, replace(scope, state_of=None))
+            future = self._executor.submit(do, job)
+        return self._result_of(future.result())
+
+    def _evaluate_here(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured:
+        with self.here(plan) as trainer:
+            return trainer.evaluate(weights, scope)
+
+    def _result_of(self, done: Done[T]) -> T | None:
         self._reports.take(done)
         if isinstance(done.error, AtBreakpoint):  # this process has the terminal or the notebook
             return None
         if done.error is not None:
             raise done.error
-        assert done.result is not None
-        done.result.seconds = seconds  # for a simulated device, the wait for a process counts
         return done.result
 
     # ---- with the lock
 
     def _start(self, plan: Plan) -> None:
         """Start the processes, and wait for the first. Raises: UserError for a faulty task."""
-        weights = spec(make_slot_trainer(plan).initial())  # this process reports a task's mistakes
-        count = min(self._count, room_for_processes(engine_for(plan), evaluates_here=True))
+        with self._turn_here:
+            weights = spec(self._here.of(plan).initial())  # this process reports a task's mistakes
+            self._here.clear()
+            room = room_for_processes(engine_for(plan), evaluates_here=not self._serves_evaluator)
+        count = min(self._count, room)
         if not count:
             warn_of_turns("the memory has no room for another process")
             return
@@ -187,8 +230,8 @@ class SlotProcesses:
         self._reports.forget_warnings()
 
 
-class ProcessTrainer:
-    """A slot's ``LocalTrainer`` that trains in the worker's processes."""
+class SharedTrainer:
+    """A ``LocalTrainer`` for threads that take turns with the one trainer of this process."""
 
     def __init__(self, plan: Plan, processes: SlotProcesses) -> None:
         self._plan = plan
@@ -196,23 +239,29 @@ class ProcessTrainer:
 
     def initial(self) -> Tensors:
         """As ``LocalTrainer.initial``."""
-        return make_slot_trainer(self._plan).initial()  # this process need not keep a model
+        with self._processes.here(self._plan) as trainer:
+            return trainer.initial()
 
     def train(self, base: Tensors, job: Job, stop: Stop | None = None) -> TrainingResult:
         """As ``LocalTrainer.train``."""
-        trained = self._processes.train(self._plan, base, job, stop or (lambda: False))
-        if trained is not None:
-            return trained
         started = time.perf_counter()
         with self._processes.here(self._plan) as trainer:
             trained = trainer.train(base, job, stop)
         trained.seconds = time.perf_counter() - started  # as in a process, the wait counts
         return trained
 
-    def evaluate(self, weights: Tensors, scope: Scope = ALL) -> tuple[dict[str, float], int]:
+    def evaluate(self, weights: Tensors, scope: Scope = ALL) -> _Measured:
         """As ``LocalTrainer.evaluate``."""
-        with self._processes.here(self._plan) as trainer:
-            return trainer.evaluate(weights, scope)
+        return self._processes.evaluate(self._plan, weights, scope)
+
+
+class ProcessTrainer(SharedTrainer):
+    """A slot's ``LocalTrainer`` that trains in the worker's processes."""
+
+    def train(self, base: Tensors, job: Job, stop: Stop | None = None) -> TrainingResult:
+        """As ``LocalTrainer.train``."""
+        trained = self._processes.train(self._plan, base, job, stop or (lambda: False))
+        return super().train(base, job, stop) if trained is None else trained
 
 
 def _trainers_classes(plan: Plan) -> list[str]:
@@ -244,3 +293,7 @@ def _open_slot(plan: Plan, weights: Spec) -> None:
 
 def _train(base: _Base, job: Job, stop_file: Path, trainers: Trainers) -> TrainingResult:
     return trainers.of(base.plan).train(base.tensors, job, stop_file.exists)
+
+
+def _evaluate(plan: Plan, weights: Tensors, scope: Scope, trainers: Trainers) -> _Measured:
+    return trainers.of(plan).evaluate(weights, scope)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -83,13 +83,14 @@ class WorkerService(Service):
         shared: SlotContext,
         slots: int,
         *,
-        processes: int | None = None,
+        processes: SlotProcesses | None = None,
         stay: bool = False,
         beside_aggregator: bool = False,
         on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
     ) -> None:
         """shared: the objects that all slots share.
-        processes: the most processes in which the slots train. Default: one for each core.
+        processes: in which the slots train. The caller closes them. Default: the worker's own, at
+            most one for each core.
         stay: wait for the next run when a run ends.
         beside_aggregator: whether both write into one log. Then only the aggregator says that this
             worker has joined or left.
@@ -97,7 +98,8 @@ class WorkerService(Service):
         """
         self.worker_id = shared.worker_id
         self._slots = slots
-        self._processes = SlotProcesses(min(slots, processes or cores()))
+        self._processes = processes or SlotProcesses(min(slots, cores()))
+        self._owns_processes = processes is None
         self._stay = stay
         self._log_presence = _log.debug if beside_aggregator else _log.info
         self._on_model = on_model
@@ -110,7 +112,8 @@ class WorkerService(Service):
     def run(self) -> None:
         """Work until the run ends or ``stop`` is called. Raises: UserError, Closed."""
         slots = {f"slot-{i}": self._slot for i in range(self._slots)}
-        with closing(self._processes), _in_threads(slots, self.stop):
+        ending = closing(self._processes) if self._owns_processes else nullcontext()
+        with ending, _in_threads(slots, self.stop):
             try:
                 super().run()
             finally:

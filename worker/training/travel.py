@@ -61,7 +61,7 @@ class Travel:
             digest = hashlib.sha256()
             for name in frozen:
                 digest.update(f"{self._wire[name]}\n".encode())
-                digest.update(np.ascontiguousarray(first[name]).tobytes())
+                digest.update(np.ravel(first[name]).view(np.uint8).data)
             self._hash = np.frombuffer(digest.digest(), np.uint8)
 
     @property

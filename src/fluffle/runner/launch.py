@@ -163,6 +163,7 @@ def checked(
         if not isinstance(initial, Mapping):
             initial = initial_weights(initial, experiment, code)
         run = replace(run, initial=fitted(initial, experiment, code))
+        engine_for(plan).free_models()  # other processes may train
         check_began_with(run)
     return run, placement
 

@@ -93,10 +93,10 @@ def run_here(
             settle(folder)
         if shared is None and _saves_models(run, placement):
             save_models(folder, run.code)
-            summary["peak_rss_mb"] = memory.peak_mb
         if _saves_models(run, placement):
             save_client_results(folder, run.code, unasked=shared is None)
         shutil.rmtree(folder / NODE, ignore_errors=True)  # only needed to resume
+        summary["peak_rss_mb"] = memory.peak_mb
     if virtual is None:
         return summary
     if not virtual.busy_s and (kept := kept_summary(folder)):

@@ -6,6 +6,7 @@ import os
 import threading
 
 from fluffle.aggregator.run_context import RunContext
+from fluffle.base.cores import cores
 from fluffle.base.signals import Process, end, start
 from fluffle.broker import Broker, Closed
 from fluffle.plugins.registry import FOLDER
@@ -19,6 +20,7 @@ from fluffle.worker.services.client_state import STATES, ClientStates
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.slot_processes import SlotProcesses
 from fluffle.worker.services.worker import WorkerService, thread_of
 
 #: How long processes may take to stop before they are killed, in seconds.
@@ -36,10 +38,10 @@ class Threads:
         states: ClientStates,
         processes: int | None = None,
     ) -> None:
-        """processes: as for ``WorkerService``."""
+        """processes: the most processes in which the slots train. Default: one for each core."""
         self._broker = broker
         self._slots = slots
-        self._processes = processes
+        self._processes = SlotProcesses(min(slots, processes or cores()), serves_evaluator=True)
         self._evaluates = evaluates
         self._states = states
         self._members: list[tuple[threading.Thread, WorkerService | EvaluatorService]] = []
@@ -52,7 +54,12 @@ class Threads:
         if self._evaluates:
             port = self._broker.worker("evaluator", 0)
             evaluator = EvaluatorService(
-                port, "evaluator", run_id=run_id, states=self._states, beside_aggregator=True
+                port,
+                "evaluator",
+                run_id=run_id,
+                states=self._states,
+                beside_aggregator=True,
+                make_trainer=self._processes.evaluators_trainer,
             )
             self._add(evaluator)
 
@@ -68,6 +75,7 @@ class Threads:
             service.stop()
         for thread, _ in self._members:
             thread.join()
+        self._processes.close()
         self._states.close()
 
     def _start_worker(self) -> None:

@@ -59,6 +59,12 @@ class TorchEngine(Engine):
             return "this build of PyTorch has no CUDA. Install a build with CUDA from pytorch.org."
         return f"PyTorch cannot use CUDA {torch.version.cuda}. Check NVIDIA's driver."
 
+    def free_models(self) -> int:
+        from fluffle.worker.engines.torch.memory import free_unused, model_bytes
+
+        free_unused()
+        return model_bytes()
+
     def trainings_on_a_card(self) -> int | None:
         from fluffle.worker.engines.torch.memory import trainings_on_a_card
 

@@ -39,6 +39,11 @@ def note_model(model: nn.Module) -> None:
     _newest.model = _bytes_of(chain(model.parameters(), model.buffers()))
 
 
+def model_bytes() -> int:
+    """Returns the size of the newest model."""
+    return _newest.model
+
+
 def note_training(trainable: Iterable[torch.Tensor]) -> None:
     """Call this between the forward and the backward pass of a full batch."""
     if device().type == "cuda":

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 
 import torch
+from torch.nn import Parameter
 
 from fluffle.base.generators import seeded
 from fluffle.schemas import Plan
@@ -23,28 +22,24 @@ def trial_of(plan: Plan) -> Trial | None:
     trainer = TorchTrainer(plan)
     batches = trainer.prepared("dataset", training=True)
     indices = trial_indices(trainer, "dataset", training=True)
-    tensors = [one for one in trainer.model.state_dict().values() if isinstance(one, torch.Tensor)]
-    floats = [one for one in tensors if one.is_floating_point()]
+    state = trainer.model.state_dict(keep_vars=True)
+    floats = [one for one in state.values() if one.is_floating_point()]
+    # Frozen parameters may be too large for a copy, and a run must have the same ones anyway.
+    varying = [
+        one.detach() for one in floats if one.requires_grad or not isinstance(one, Parameter)
+    ]
     is_coarse = bool(trainer.task.mixed_precision) or any(one.element_size() < 4 for one in floats)
     framework = f"torch {torch.__version__} on {floats[0].device.type}"
-    with _given_back(tensors):
+    try:
         return measured(
-            partial(_loss, trainer, floats, batches, indices),
+            partial(_loss, trainer, varying, batches, indices),
             made_with=f"{framework}, {len(indices)} examples",
             weights=sum(one.numel() for one in floats),
             is_coarse=is_coarse,
         )
-
-
-@contextmanager
-def _given_back(tensors: list[torch.Tensor]) -> Iterator[None]:
-    """All models of a task may share a part, such as a pretrained one, which must not change."""
-    before = [one.to("cpu", copy=True) for one in tensors]
-    try:
-        yield
     finally:
-        for tensor, values in zip(tensors, before, strict=True):
-            tensor.copy_(values)
+        # All models of a task may share memory, such as a pretrained part, which must not change.
+        trainer.weights.load(trainer.weights.first)
 
 
 def _loss(
