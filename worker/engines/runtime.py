@@ -117,8 +117,7 @@ def _set_up(slots: int) -> None:
             # Once in a process, TensorFlow prints an error if oneDNN lacks a dtype, although it
             # then uses its own kernel. Let this happen now, unseen.
             with tf.device("CPU"):
-                one = tf.ones([1, 1], tf.int32)
-                tf.matmul(one, one)
+                tf.transpose(tf.ones([2, 2], tf.int32))
 
 
 def _pin_keras(engine: str) -> None:

@@ -21,7 +21,7 @@ def test_a_training_has_one_core_and_configuring_twice_changes_nothing() -> None
     done = run(
         "from fluffle.worker.engines.runtime import configure; configure(3); configure(1)\n"
         "import tensorflow as tf; t = tf.config.threading\n"
-        "tf.function(lambda x: x @ x, autograph=False)(tf.ones([2, 2], tf.int32))\n"
+        "tf.function(tf.transpose, autograph=False)(tf.ones([2, 2], tf.int32))\n"
         "print(t.get_intra_op_parallelism_threads(), t.get_inter_op_parallelism_threads() >= 3)"
     )
 
