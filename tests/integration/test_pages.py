@@ -154,6 +154,7 @@ REST = {
         # Of one's own, and sites': run by tests of their pages.
         if language == "toml"
         and page != "docs/pytorch.md"  # needs a TorchTask: tests/worker/engines/test_torch.py
+        and "best_by" not in code  # needs a task with this metric: tests/results/test_best_by.py
         and not any(own in code for own in (".py:", "[task.parameters]", "residents"))
     ],
 )
