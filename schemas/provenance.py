@@ -11,6 +11,8 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from fluffle.schemas.encoding import Encoding
+
 #: The releases that stored no description of the data, and whose readers had other defaults.
 FIRST_RELEASE = "0.1.0"
 SECOND_RELEASE = "0.2.0"
@@ -36,6 +38,15 @@ class ExampleFacts(BaseModel, frozen=True):
     range: str = ""
     #: A hash of the inputs, the targets and the owners.
     fingerprint: str
+    #: How the columns of a table have become these inputs, if a reader has encoded them.
+    encoding: Encoding | None = None
+    #: Whether the inputs are a table's columns that the task has not changed.
+    are_as_read: bool = False
+
+    @property
+    def features(self) -> tuple[str, ...]:
+        """The names of the table's columns from which the inputs were made."""
+        return self.columns if self.encoding is None else self.encoding.features
 
     def change_to(self, now: ExampleFacts) -> str | None:
         """Returns the most important difference as a part of a sentence; None if there is none."""

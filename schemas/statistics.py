@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated, Any, ClassVar
 
-from pydantic import Field, FiniteFloat
+from pydantic import Field, FiniteFloat, SerializerFunctionWrapHandler, model_serializer
 
+from fluffle.schemas.encoding import MAX_CATEGORIES, Argument
 from fluffle.schemas.fields import MAX_METRIC, ExampleCount, Metric, Name, Strict, Text
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.plan import Plan
@@ -36,6 +37,17 @@ class StatisticsRequest(Letter):
         return self.plan.in_run(RunTask.of(self.request_id, self.task))
 
 
+class EncodedColumn(Strict):
+    """What a site tells about a column that a reader encodes. It has no value of the encoding,
+    because these are exact.
+    """
+
+    #: The arguments for which the task has no value yet.
+    to_learn: list[Argument] = Field(default_factory=list, max_length=4)
+    #: The number of examples of each category. If the number is withheld, so is the name.
+    categories: dict[_Label, ExampleCount] = Field(default_factory=dict, max_length=MAX_CATEGORIES)
+
+
 class Column(Strict):
     """One column of the inputs or of the targets. A withheld number is None."""
 
@@ -48,6 +60,15 @@ class Column(Strict):
     mean: Metric | None = None
     #: The standard deviation, as that of a population.
     deviation: Annotated[FiniteFloat, Field(ge=0, le=MAX_METRIC)] | None = None
+    encoded: EncodedColumn | None = None
+
+    @model_serializer(mode="wrap")
+    def _as_in_earlier_releases(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """They refuse a letter with the field ``encoded``, even if it is None."""
+        fields: dict[str, Any] = dump(self)
+        if self.encoded is None:
+            fields.pop("encoded", None)
+        return fields
 
 
 class Statistics(Letter):

@@ -40,6 +40,7 @@ PARTS = {
         "client_data": ("ClientData",),
         "csv_file": ("read_csv",),
         "parquet_file": ("read_parquet",),
+        "data_frame": ("read_frame", "read_inputs", "Encoding"),
         "npz_file": ("read_npz",),
         "image_folders": ("read_images",),
         "data_sets": ("load_data",),

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fluffle.api import Stopped, load, one_turn, run
     from fluffle.results.run import Run, Verified
     from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
+    from fluffle.schemas.encoding import Encoding
     from fluffle.sweeps.halving import Halving
     from fluffle.sweeps.random_search import Range
     from fluffle.sweeps.sweep import Sweep, SweepStopped, sweep
@@ -34,7 +35,8 @@ if TYPE_CHECKING:
     from fluffle.worker.files.arrays import read_npz
     from fluffle.worker.files.data_sets import load_data, read_hub
     from fluffle.worker.files.images import read_images
-    from fluffle.worker.files.tables import read_csv, read_parquet
+    from fluffle.worker.files.inputs import read_inputs
+    from fluffle.worker.files.tables import read_csv, read_frame, read_parquet
     from fluffle.worker.metrics.kinds import over_all
     from fluffle.worker.tasks.arrays import ArrayTask
     from fluffle.worker.tasks.keras.from_keras import keras_task
@@ -48,6 +50,7 @@ __all__ += ["Halving", "Range", "Sweep", "SweepStopped", "sweep"]
 __all__ += ["ArrayTask", "ClientData", "Examples", "StreamedTask", "Task", "keras_task"]
 __all__ += ["TorchTask", "over_all", "torch_task"]
 __all__ += ["load_data", "read_csv", "read_hub", "read_images", "read_npz", "read_parquet"]
+__all__ += ["Encoding", "read_frame", "read_inputs"]
 __all__ += ["After", "Algorithm", "ClientUpdate", "Phase", "Tensors", "Turn"]
 __all__ += ["Held", "Order", "Selection", "State", "Strategy", "Trigger"]
 __all__ += ["add_to_buffer", "buffered", "mean_of", "next_version", "with_model"]
@@ -80,7 +83,9 @@ _MODULES = {
     "fluffle.worker.files.arrays": ("read_npz",),
     "fluffle.worker.files.data_sets": ("load_data", "read_hub"),
     "fluffle.worker.files.images": ("read_images",),
-    "fluffle.worker.files.tables": ("read_csv", "read_parquet"),
+    "fluffle.worker.files.tables": ("read_csv", "read_frame", "read_parquet"),
+    "fluffle.worker.files.inputs": ("read_inputs",),
+    "fluffle.schemas.encoding": ("Encoding",),
     "fluffle.worker.metrics.kinds": ("over_all",),
     "fluffle.worker.tasks.arrays": ("ArrayTask",),
     "fluffle.worker.tasks.keras.from_keras": ("keras_task",),

@@ -71,7 +71,8 @@ def check_finite(task: Task, part: str, indices: NDArray[np.int32]) -> None:
 def _has_no_loss(task: Task, part: str, example: int, what: str) -> UserError:
     return UserError(
         f"{example_with(task, part, example, what)}, so its loss is not a number. Fill in the "
-        "value, or remove the example."
+        "value, or remove the example. For a data frame: fl.read_frame(frame, target=…, "
+        "fill='mean')."
     )
 
 

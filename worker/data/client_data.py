@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,8 @@ from numpy.typing import ArrayLike, NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.declared import in_columns
+from fluffle.schemas.encoding import Encoding
+from fluffle.worker.data.declared import columns_of, in_columns
 from fluffle.worker.data.frames import (
     as_array,
     column_names,
@@ -20,8 +21,10 @@ from fluffle.worker.data.frames import (
     differences,
     matching_places,
 )
-from fluffle.worker.data.origins import Origin, note
+from fluffle.worker.data.origins import Origin, checksum_of, note, origin_of
 from fluffle.worker.data.partitions import some_of_each
+from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.same_encoding import check_may_learn, check_same_encoding
 from fluffle.worker.data.structure import Examples
 
 #: An array with pictures has at least this number of axes.
@@ -62,11 +65,19 @@ class ClientData:
     doubts: tuple[str, ...] = ()
     #: The columns for which ``drop_rows_with`` has left out rows, each with the number of rows.
     missing: tuple[tuple[str, int], ...] = ()
+    #: The table from which a reader has encoded ``x``. ``split`` needs it.
+    encoded: Encoded | None = field(default=None, repr=False)
+    #: For a table without an encoding: the checksum that ``x`` had when it was read.
+    checksum: int | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         origin = Origin(self.understood, has_doubts=bool(self.doubts), missing=self.missing)
         of_inputs = origin._replace(
-            columns=self.columns, units=self.units, columns_are_listed=self.columns_are_listed
+            columns=self.columns,
+            units=self.units,
+            columns_are_listed=self.columns_are_listed,
+            encoded=self.encoded,
+            checksum=self.checksum,
         )
         note(of_inputs, self.x)
         of_targets = origin._replace(
@@ -118,10 +129,15 @@ class ClientData:
             targets[name] = y
         if not inputs:
             raise UserError("none of these clients has an example")
+        first, *others = inputs
+        for name in others:
+            check_same_encoding(clients[name][0], clients[first][0], str(name))
         x_parts = _matched(inputs, "x")
         y_parts = _matched(targets, "y")
         for name in inputs:
             _check(name, x_parts[name], y_parts[name])
+        encoded = Encoded.joined([origin_of(x).encoded for x in inputs.values()])
+        names = columns_of(inputs[first]) if encoded else _first_names(inputs)
         sizes = [len(part) for part in y_parts.values()]
         return cls(
             np.concatenate([*x_parts.values()]),
@@ -129,8 +145,9 @@ class ClientData:
             np.repeat(np.arange(len(sizes), dtype=np.int32), sizes),
             tuple(map(str, inputs)),
             classes,
-            columns=tuple(columns or _first_names(inputs)),
+            columns=tuple(columns or names),
             targets=_first_names(targets),
+            encoded=encoded,
         )
 
     @classmethod
@@ -170,12 +187,17 @@ class ClientData:
         """The inputs and targets, as ``Task.dataset`` and ``Task.test`` must return them."""
         return Examples(self.x, self.y)
 
+    @property
+    def encoding(self) -> Encoding | None:
+        """How a table's columns have become ``x``; None if ``x`` has them as they are."""
+        return None if self.encoded is None else self.encoded.encoding
+
     def split(self, test: float, seed: int = 0) -> tuple[ClientData, ClientData]:
         """Set aside some of each client's examples at random. ``test`` is their share. Returns the
         remaining examples and the examples that were set aside.
 
-        Each client keeps at least one example. Raises: UserError if the share is not between 0 and
-        1.
+        Each client keeps at least one example. Both parts are encoded with the categories and means
+        of the remaining examples. Raises: UserError if the share is not between 0 and 1.
         """
         if not 0 < test < 1:
             raise UserError(f"split(test={test}): the share must be above 0 and below 1")
@@ -185,11 +207,40 @@ class ClientData:
             np.random.default_rng(seed),
             lambda counts: np.minimum(np.rint(counts * test), counts - 1),
         )
+        if self.encoded is not None and self.encoded.gives(self.x):
+            return self._encoded_parts(self.encoded, held_out)
+        if self.encoded is not None and self.encoded.table.learns:
+            raise UserError(
+                "split() encodes the table again from its training examples, but x was changed. "
+                "Split first, and then change x."
+            )
         return self._only(~held_out), self._only(held_out)
+
+    def _encoded_parts(
+        self, whole: Encoded, held_out: NDArray[np.bool_]
+    ) -> tuple[ClientData, ClientData]:
+        kept = whole.table.only(~held_out)
+        check_may_learn(kept, "split()")
+        encoding = kept.encoding()
+        aside = whole.table.only(held_out).like(encoding)
+        train = self._with_table(~held_out, Encoded(kept, encoding))
+        test = self._with_table(held_out, Encoded(aside, encoding))
+        doubts = tuple(aside.unknown(encoding)) if kept.learns else ()
+        if doubts:
+            understood = f"the test examples of split(): {'; '.join(doubts)}"
+            test = replace(test, understood=understood, doubts=doubts)
+        return train, test
+
+    def _with_table(self, chosen: NDArray[np.bool_], encoded: Encoded) -> ClientData:
+        x = encoded.table.inputs(encoded.encoding)
+        return replace(self._only(chosen), x=x, columns=encoded.encoding.inputs, encoded=encoded)
 
     def _only(self, chosen: NDArray[np.bool_]) -> ClientData:
         owners = None if self.owners is None else self.owners[chosen]
-        return replace(self, x=self.x[chosen], y=self.y[chosen], owners=owners)
+        x = self.x[chosen]
+        is_as_read = self.checksum is not None and self.checksum == checksum_of(self.x)
+        checksum = checksum_of(x) if is_as_read else None
+        return replace(self, x=x, y=self.y[chosen], owners=owners, checksum=checksum)
 
     def doubts_about_scale(self) -> list[str]:
         """Returns a warning if only some clients seem to have scaled their pictures."""

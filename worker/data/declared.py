@@ -52,6 +52,11 @@ def among_sites(there: bool = True) -> Iterator[None]:
         _AMONG_SITES.reset(token)
 
 
+def is_among_sites() -> bool:
+    """Returns whether this code runs inside ``among_sites``."""
+    return _AMONG_SITES.get()
+
+
 def check_declared(what: str, example: str, given: object, source: object) -> None:
     """If this process is a site, check that the task names its classes or columns. Raises:
     UserError if these names are missing.

@@ -155,6 +155,7 @@ def _not_numbers(values: Any, source: str) -> UserError:
         if np.asarray(numeric(columns_at(values, [place]))).dtype.kind not in "biuf":
             return UserError(
                 f"{source} has the column {name!r}, whose cells are not numbers. List the other "
-                "columns in columns=[…], or convert it: pandas.get_dummies converts words."
+                "columns in columns=[…], or read the frame with fl.read_frame(frame, target=…, "
+                f"categories=[{name!r}])."
             )
     return UserError(f"{source} is not an array of numbers or text")

@@ -10,11 +10,15 @@ from __future__ import annotations
 
 import logging
 import weakref
+import zlib
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    from fluffle.worker.data.raw_table import Encoded
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +42,10 @@ class Origin(NamedTuple):
     has_doubts: bool = False
     #: The columns for which rows of the file were left out, each with the number of rows.
     missing: tuple[tuple[str, int], ...] = ()
+    #: For inputs that a reader has encoded: their table and its encoding.
+    encoded: Encoded | None = None
+    #: For inputs that are a table's columns without an encoding: their ``checksum_of``.
+    checksum: int | None = None
 
 
 #: The origin of each array that still exists, by the id of the array that owns the memory.
@@ -49,11 +57,14 @@ _MAX_WAITING = 8
 _waiting: dict[str, int] = {}
 #: Lines that were logged since the last run ended.
 _logged: set[str] = set()
+_has_encoded = False
 
 
 def note(origin: Origin, array: NDArray[Any]) -> None:
     """Record how an array was read from its file. If logging is on, log the line at once."""
-    array = _owner(array)
+    global _has_encoded
+    _has_encoded |= origin.encoded is not None
+    array = owner_of(array)
     if not any(origin) or not isinstance(array, np.ndarray):
         return
     if id(array) not in _of_array:
@@ -68,7 +79,17 @@ def note(origin: Origin, array: NDArray[Any]) -> None:
 
 def origin_of(array: object) -> Origin:
     """Returns how this array was read from its file. Parts of an array have the same origin."""
-    return _of_array.get(id(_owner(array)), Origin())
+    return _of_array.get(id(owner_of(array)), Origin())
+
+
+def checksum_of(array: NDArray[Any]) -> int:
+    """Returns a number that shows whether the user's code has changed an array."""
+    return zlib.crc32(np.ascontiguousarray(array).data)
+
+
+def any_is_encoded() -> bool:
+    """Returns whether a reader has encoded a table in this process."""
+    return _has_encoded
 
 
 def tell_of(arrays: Iterable[object]) -> None:
@@ -108,7 +129,7 @@ def _is_heard(level: int) -> bool:
     return level == logging.INFO or any(type(h) is not logging.NullHandler for h in handlers)
 
 
-def _owner(array: Any) -> Any:
+def owner_of(array: Any) -> Any:
     """Returns the array that owns the memory, because views come from the same file."""
     while isinstance(array, np.ndarray) and isinstance(array.base, np.ndarray):
         array = array.base

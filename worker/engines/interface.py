@@ -147,6 +147,13 @@ class Engine(ABC):
         state: the state of a client, for this client's own model. Raises: UserError.
         """
 
+    @abstractmethod
+    def predict(self, model: Any, task: Task | None, x: NDArray[np.float32]) -> Any:
+        """Returns a model's outputs as arrays. Raises: UserError, and the errors of the task.
+
+        task: None for a Keras model that needs no ``preprocess``.
+        """
+
     def model_for_folder(self, plan: Plan, weights: Tensors) -> Any:
         """Returns the model as a run's folder stores it. Raises: UserError."""
         return self.model(plan, weights)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +13,7 @@ from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.provenance import Trial
 from fluffle.worker.engines.interface import Engine, of_other_framework
 from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import InitialWeights
 
 if TYPE_CHECKING:
@@ -39,6 +40,12 @@ class KerasEngine(Engine):
         from fluffle.worker.training.keras.saving import keras_model
 
         return trying(load_task(plan), lambda: keras_model(plan, weights, state))
+
+    def predict(self, model: keras.Model, task: Task | None, x: NDArray[np.float32]) -> Any:
+        import keras
+
+        inputs = x if task is None else task.preprocess(keras.ops.convert_to_tensor(x))
+        return model.predict(inputs, verbose=0)
 
     def save(self, model: keras.Model, plan: Plan, path: Path) -> None:
         from fluffle.worker.training.keras.saving import save

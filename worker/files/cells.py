@@ -170,9 +170,23 @@ def seen(text: str) -> str:
     return unicodedata.normalize("NFC", text.translate(_UNSEEN)).strip()
 
 
+def category(cell: str) -> str:
+    """Returns a cell as the name of a category. pandas writes 1 as 1.0 if a column has gaps."""
+    return re.sub(r"^(-?\d+)[.,]00?$", r"\1", seen(cell))
+
+
 def is_missing(cell: str) -> bool:
     """Returns whether programs write this text for a missing value."""
     return cell in _MISSING or _ERROR.fullmatch(cell) is not None
+
+
+def is_gap(cell: str, named: Sequence[str], among_numbers: bool) -> bool:
+    """Returns whether a feature's cell counts as empty. NA and None can be categories.
+
+    named: further cells that count as empty. -9 also stands for -9.0.
+    """
+    word = category(cell)
+    return not word or word in map(category, named) or (among_numbers and is_missing(word))
 
 
 def may_be_missing(cell: str) -> bool:
@@ -327,13 +341,3 @@ def _unit(numbers: Mapping[str, Number]) -> str:
     if bare is not None and not re.fullmatch(_CURRENCIES, unit):
         raise NoNumber(cell, f"{cell!r} has a unit, but {bare!r} has no unit")
     return unit
-
-
-def alike(word: str) -> str:
-    """Returns a form of the word that is the same for all its spellings. Spellings have the same
-    form if they differ only in letter case, blanks, kinds of dashes, a final period, a final
-    ``.0``, or the time ``00:00`` after a date.
-    """
-    bare = " ".join(unicodedata.normalize("NFKC", word).casefold().split()).rstrip(".")
-    bare = re.sub("[‐‑‒–—−]", "-", bare)
-    return re.sub(r"^(\d+)\.0+$|(?<=\d)[t ]00:00(?::00(?:\.0+)?)?$", r"\1", bare)

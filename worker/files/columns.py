@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, NamedTuple, NoReturn
@@ -19,6 +19,7 @@ from pyarrow import compute
 from fluffle.base.errors import nearest
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
+from fluffle.worker.data.raw_table import Rule
 from fluffle.worker.files import arrow, cells
 from fluffle.worker.files.rows import example_rows
 from fluffle.worker.files.sheets import ENCODE, ColumnRequest, NoRows, Sheet, same_name
@@ -86,13 +87,18 @@ class FileTable:
         is_classes = wanted.classes is not None or wanted.target_kind == "classes"
         #: The places of the columns that are read as numbers.
         self._numeric = set() if is_classes else {*targets}
+        #: The rule of each feature, by its place.
+        self.rules: dict[int, Rule] = {}
 
     def __getitem__(self, name: str) -> Column:
         """Returns this column. Raises: UserError if the file has none or several."""
         return Column(self, self._place(name))
 
-    def features(self) -> tuple[list[str], list[str]]:
-        """Returns the columns to learn from, and a list of the other columns that are left out."""
+    def features(self, may_be_empty: Callable[[str], bool]) -> tuple[list[str], list[str]]:
+        """Returns the columns to learn from, and a list of the other columns that are left out.
+
+        may_be_empty: says for a column's name whether it is a feature even without a value.
+        """
         listed = self.wanted.features
         features = list(listed or ())
         left_out = []
@@ -102,7 +108,7 @@ class FileTable:
             column = Column(self, place)
             if place in self._named:
                 continue
-            if column.is_empty():
+            if column.is_empty() and not (name and may_be_empty(name)):
                 empty.append(name)
             elif not self.wanted.keep_index and (index := column.kind_of_index()):
                 left_out.append(f"column {name or place + 1} ({index})")
@@ -122,14 +128,17 @@ class FileTable:
             left_out.append(f"{several(len(unused), 'column')} ({some(unused)})")
         return features, left_out
 
-    def use(self, features: Sequence[str]) -> None:
+    def use(self, features: Sequence[Rule]) -> None:
         """Set the features, and leave out the rows that ``drop_rows_with`` names. Only cells of the
         features, the targets and the client count. Raises: UserError.
         """
-        self._numeric.update(map(self._place, features))
+        self.rules = {self._place(rule.column.name): rule for rule in features}
+        self._numeric.update(
+            at for at, rule in self.rules.items() if rule.column.categories is None
+        )
         for cell in map(str, self.wanted.drop_rows_with):
             has_cell = np.zeros(len(self.rows), bool)
-            for place in self._numeric | self._named:
+            for place in self._numeric | self._named | self.rules.keys():
                 column = arrow.cells_of(self.sheet.columns[place], self.rows)
                 found = arrow.equal_to(column, cell) | arrow.bare(column, cell + cells.OWN)
                 self.missing[self.sheet.names[place]] += int(found.sum())
@@ -138,6 +147,23 @@ class FileTable:
             self.left_out[f"row with {cell or 'an empty cell'}"] += int(has_cell.sum())
         if not len(self.rows):
             raise NoRows(f"{self.source} has no rows except those that drop_rows_with= leaves out")
+
+    def with_words(self) -> list[str]:
+        """Returns the features that begin with only words, or are already read as categories."""
+        return [
+            rule.column.name
+            for place, rule in self.rules.items()
+            if rule.column.categories is not None or self._begins_with_words(place)
+        ]
+
+    def _begins_with_words(self, place: int) -> bool:
+        column = self.sheet.columns[place]
+        if not arrow.is_text(column):
+            return False
+        first = {cell.strip() for cell in arrow.texts(column.take(self.rows[:_SAMPLE]))}
+        words = [cell for cell in first if not cells.is_missing(cell)]
+        are_others = (cells.number(word) or cells.is_date(word) for word in words)
+        return not _are_truths(words) and not any(are_others)
 
     def likely_marks(self, words: Sequence[str]) -> set[str]:
         """Returns the decimal marks that are likely for cells such as 1.234 or 1,234.
@@ -175,13 +201,28 @@ class FileTable:
         near = nearest(name, self.sheet.names)
         meant = f". Did you mean {near!r}?" if near else "."
         there = " ".join(some(self.sheet.names, 20).split())
-        raise UserError(f"{self.source} has no column {name!r}{meant} Its columns: {there}")
+        said = f"{self.source} has no column {name!r}{meant} Its columns: {there}"
+        if not near and self._header_looks_like_row():
+            said += (
+                ". These look like cells. If the table has no header, name its "
+                f"{len(self.sheet.names)} columns in names=[…]."
+            )
+        raise UserError(said)
+
+    def _header_looks_like_row(self) -> bool:
+        """Returns whether a column's name is a number, or one of the column's first cells."""
+        return self.sheet.may_lack_header and any(
+            cells.number(name) or (name and arrow.bare(column[:_SAMPLE], name).any())
+            for name, column in zip(self.sheet.names, self.sheet.columns, strict=True)
+        )
 
 
 class Column:
     """One column of the examples. An error about a cell names its line and column."""
 
-    def __init__(self, table: FileTable, place: int) -> None:
+    def __init__(self, table: FileTable, place: int, rows: NDArray[np.int64] | None = None) -> None:
+        """rows: those of the sheet. Default: all examples."""
+        self._rows = table.rows if rows is None else rows
         self._table = table
         self._sheet = table.sheet
         self._place = place
@@ -300,6 +341,39 @@ class Column:
             array = arrow.single(array)
         return Values(self._finite(array.astype(dtype, copy=False)), values.unit)
 
+    def present(self, rule: Rule) -> tuple[NDArray[np.bool_], Column]:
+        """Returns which examples have a value, and the column of these. Raises: UserError for a
+        cell that ``missing=`` names, if the rule does not say what to do with it.
+        """
+        gaps = np.zeros(len(self._rows), bool)
+        if not (rule.takes_gaps or rule.column.missing):
+            return ~gaps, self
+        column = arrow.cells_of(self._sheet.columns[self._place], self._rows)
+        has_numbers = rule.column.categories is None
+        if arrow.is_text(column):
+            words, rows = arrow.coded(column.fill_null(""))
+            are_gaps = [cells.is_gap(word, rule.column.missing, has_numbers) for word in words]
+            gaps = np.array(are_gaps)[rows]
+        else:
+            for cell in ("", *rule.column.missing):
+                gaps |= arrow.equal_to(column, cell)
+        if self._place in self._sheet.uncomputed:
+            gaps &= ~arrow.bare(column, "")  # these are refused as formulas without a result
+        if gaps.any() and not rule.takes_gaps:
+            row = int(gaps.argmax())
+            self._refuse(row, self._missing(arrow.texts(column.slice(row, 1))[0].strip()))
+        return ~gaps, Column(self._table, self._place, self._rows[~gaps])
+
+    def variety(self) -> int:
+        """Returns the number of different cells; 0 for lists, which cannot be compared."""
+        column = arrow.cells_of(self._sheet.columns[self._place], self._rows)
+        return 0 if column.type.num_fields else len(column.unique())
+
+    def words(self) -> tuple[list[str], NDArray[Any]]:
+        """Returns categories, and each row's place among them. Raises: UserError."""
+        distinct, rows = self._coded_names()
+        return [*map(cells.category, distinct)], rows
+
     def clients(self) -> NDArray[np.str_]:
         """Returns the clients' names as the file spells them. Raises: UserError."""
         names = self._names()
@@ -348,7 +422,7 @@ class Column:
     @cached_property
     def _cells(self) -> ArrowColumn:
         """The cells. Raises: UserError if a column of numbers has an empty cell."""
-        column = arrow.cells_of(self._sheet.columns[self._place], self._table.rows)
+        column = arrow.cells_of(self._sheet.columns[self._place], self._rows)
         if arrow.is_text(column):
             return column.fill_null("")
         if column.null_count:
@@ -373,6 +447,11 @@ class Column:
 
     def _names(self) -> NDArray[np.str_]:
         """Returns a column as text. Raises: UserError for an empty or unreadable cell."""
+        words, rows = self._coded_names()
+        names: NDArray[np.str_] = np.array(words, np.str_)[rows]
+        return names
+
+    def _coded_names(self) -> tuple[list[str], NDArray[Any]]:
         if self._cells.type.num_fields:
             self._refuse(0, f"the cells have the type {self._cells.type}. {self._other_column()}")
         distinct, rows = arrow.coded(self.trimmed)
@@ -384,8 +463,7 @@ class Column:
             if self._sheet.is_code_page and not word.isascii():
                 why = f"{word!r} is not text in utf-8: {ENCODE}"
                 self._refuse(int(np.argmax(rows == code)), why)
-        names: NDArray[np.str_] = np.array(words, np.str_)[rows]
-        return names
+        return words, rows
 
     def _cast(self, column: ArrowColumn, whole: bool) -> NDArray[Any] | None:
         """Returns plain numbers with one decimal mark. None: the cells must be read one by one.
@@ -480,10 +558,14 @@ class Column:
         else:
             return
         rows = several(int((array == placeholder).sum()), "row")
-        self._note(
-            f"{placeholder} in {rows} is read as a number. If it means a missing value, add "
-            f"drop_rows_with=['{placeholder}']"
-        )
+        said = f"{placeholder} in {rows} is read as a number"
+        rule = self._table.rules.get(self._place)
+        remedy = f"add drop_rows_with=['{placeholder}']"
+        if rule is not None and self._table.wanted.is_like:
+            remedy = "empty these cells"
+        elif rule is not None and rule.takes_gaps:
+            remedy = f"add missing={{{self._name!r}: [{placeholder}]}}"
+        self._note(f"{said}. If it means a missing value, {remedy}")
 
     def _missing(self, cell: str) -> str:
         """Returns the message about a cell without a value."""
@@ -497,7 +579,28 @@ class Column:
         return f"{self._sheet.empty}. {self._correct(cell)}"
 
     def _correct(self, cell: str) -> str:
-        return f"Correct the cell, or leave out such rows with drop_rows_with=[{cell!r}]."
+        table = self._table
+        said = f"Correct the cell, or leave out such rows with drop_rows_with=[{cell!r}]."
+        if table.wanted.only_inputs:
+            said = "Correct the cell."
+        rule = table.rules.get(self._place)
+        if rule is None or rule.takes_gaps:
+            return said
+        if table.wanted.is_like:
+            return f"{said} The training data were read without fill= for this column."
+        if rule.column.name in table.with_words():
+            return f"{said} {self._as_categories()}"
+        if cell.lstrip("+-").lower().startswith("inf"):
+            return said
+        if any(one.takes_gaps and one.column.categories is None for one in table.rules.values()):
+            return f"{said} To fill such cells, add {self._name!r}: 'mean' to fill=."
+        return f"{said} To fill such cells, add fill='mean'."
+
+    def _as_categories(self) -> str:
+        """Returns the remedy for all features with words at once."""
+        table = self._table
+        names = dict.fromkeys([*table.with_words(), table.rules[self._place].column.name])
+        return f"If the cells are categories, write categories={[*names]!r}."
 
     def _other_column(self) -> str:
         """Returns the remedy that does without this column."""
@@ -506,13 +609,23 @@ class Column:
             return "To learn another column, change target=."
         if wanted.client and same_name(self._name) == same_name(wanted.client):
             return "To use another column, change client=."
+        if wanted.is_like:
+            return "The training data have numbers in this column."
         return "To leave the column out, list the others in features=[…]."
 
     def _refuse_number(self, error: cells.NoNumber) -> NoReturn:
         """Raises: UserError for a cell that had to be a number."""
         if cells.is_missing(error.cell):
             self._refuse_cell(error.cell, self._missing(error.cell))
-        self._refuse_cell(error.cell, f"{error}. Correct it. {self._other_column()}")
+        table = self._table
+        remedies = ["Correct it.", self._other_column()]
+        rule = table.rules.get(self._place)
+        if rule is not None and not table.wanted.is_like and not cells.is_date(error.cell):
+            remedies.append(self._as_categories())
+            if rule.column.name not in table.with_words() and not cells.number(error.cell):
+                fill = "" if rule.takes_gaps else ", fill='mean'"
+                remedies.append(f"If it means a missing value, add missing={[error.cell]!r}{fill}.")
+        self._refuse_cell(error.cell, f"{error}. {' '.join(remedies)}")
 
     def _refuse_cell(self, cell: str, why: str) -> NoReturn:
         """Raises: UserError for the first row that has this cell."""
@@ -520,7 +633,7 @@ class Column:
         self._refuse(int(np.argmax(rows == words.index(cell))), why)
 
     def _refuse(self, row: int, why: str) -> NoReturn:
-        where = self._sheet.place(int(self._table.rows[row]))
+        where = self._sheet.place(int(self._rows[row]))
         why = why.replace(ascii(cells.OWN)[1:-1], "")
         raise UserError(f"{self._table.source}, {where}, column {self._name!r}: {why}")
 

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.worker.data.declared import PART
+from fluffle.worker.data.spellings import alike
 from fluffle.worker.files import cells
 from fluffle.worker.files.understood import several
 
@@ -42,7 +43,7 @@ def doubts_about(column: str, names: NDArray[np.str_], kind: str, can_drop: bool
             )
     spellings: dict[str, list[str]] = {}
     for word in words:
-        spellings.setdefault(cells.alike(word), []).append(word)
+        spellings.setdefault(alike(word), []).append(word)
     for similar in [*spellings.values(), cells.two_spellings(words) or ()]:
         if len(similar) > 1:
             yield (

@@ -17,9 +17,13 @@ _UUID = pa.binary(16)
 
 def read_sheet(file: Path) -> Sheet:
     """Returns the table in a Parquet file. Raises: OSError, ArrowException."""
-    table = parquet.ParquetFile(file).read()
+    return typed_sheet(parquet.ParquetFile(file).read(), str(file))
+
+
+def typed_sheet(table: pa.Table, source: str) -> Sheet:
+    """Returns a table whose columns have types. Raises: UserError if it is empty."""
     if not table.num_rows or not table.num_columns:
-        raise NoRows(f"{file} has no rows")
+        raise NoRows(f"{source} has no rows")
     index = (table.schema.pandas_metadata or {}).get("index_columns", [])
     return Sheet(
         table.column_names,
@@ -37,6 +41,8 @@ def _plain(column: ArrowColumn) -> ArrowColumn:
     if isinstance(kind, pa.BaseExtensionType):
         stored = pa.chunked_array([chunk.storage for chunk in column.chunks], kind.storage_type)
         return _plain(stored)
+    if pa.types.is_null(kind):
+        return column.cast(pa.string())
     if kind == _UUID:
         texts = [cell and str(uuid.UUID(bytes=cell)) for cell in column.to_pylist()]
         return pa.chunked_array([texts], pa.string())

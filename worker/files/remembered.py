@@ -49,8 +49,8 @@ def remembered(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
         read_with = partial(read, *args, **arguments)
         data = read_with()
         if (before := readings.facts_before(path, choice)) is not None:
-            if given.get("features") is None:
-                data = _with_columns(data, before.columns, path, read_with)
+            if given.get("features") is None and given.get("like") is None:
+                data = _with_columns(data, before.features, path, read_with)
             if given.get("classes") is None:
                 data = _with_classes(data, before.classes, path)
         is_chosen = given.get("classes") is not None or "class_order" in given
@@ -64,13 +64,15 @@ def remembered(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
 def _facts_of(data: ClientData) -> ExampleFacts:
     names = {"columns": data.columns, "classes": data.classes, "units": data.units}
     facts = facts_of(data.x, data.y, data.owners)
-    return facts.model_copy(update=names | {"clients": data.clients[:_MAX_CLIENTS]})
+    others = {"clients": data.clients[:_MAX_CLIENTS], "encoding": data.encoding}
+    return facts.model_copy(update=names | others)
 
 
 def _with_columns(
     data: ClientData, columns: tuple[str, ...], path: Path, read_with: Callable[..., ClientData]
 ) -> ClientData:
-    if not (columns and data.columns) or columns == data.columns:
+    features = data.encoding.features if data.encoding else data.columns
+    if not (columns and features) or columns == features:
         return data
     try:
         data = replace(read_with(features=columns), columns_are_listed=False)

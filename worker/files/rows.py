@@ -34,6 +34,8 @@ def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], di
     keep_totals: whether rows that look like totals are examples.
     """
     rows = np.arange(len(sheet.columns[0]))
+    if sheet.has_only_examples:
+        return rows, {}
     empty = _like(sheet, rows, [""] * len(sheet.names))
     rows = np.delete(rows, empty)
     heads = _like(sheet, rows, sheet.names)

@@ -58,6 +58,10 @@ class Sheet:
     uncomputed: frozenset[int] = frozenset()
     #: The columns that are not in the file, but in the names of its folders.
     from_folders: frozenset[str] = frozenset()
+    #: Whether every row is an example, even an empty one.
+    has_only_examples: bool = False
+    #: Whether the names come from a line that could be the first row.
+    may_lack_header: bool = False
 
 
 @dataclass(kw_only=True)
@@ -74,6 +78,10 @@ class ColumnRequest:
     drop_rows_with: Sequence[str]
     keep_index: bool
     keep_totals: bool
+    #: Whether the features follow the encoding of other data.
+    is_like: bool = False
+    #: Whether the table is read for predictions, without a target.
+    only_inputs: bool = False
 
     def __post_init__(self) -> None:
         if isinstance(self.features, str):
@@ -81,7 +89,7 @@ class ColumnRequest:
         if isinstance(self.drop_rows_with, str):
             self.drop_rows_with = [self.drop_rows_with]
         self.targets = [self.target] if isinstance(self.target, str) else list(self.target)
-        if not self.targets:
+        if not self.targets and not self.only_inputs:
             raise UserError("target= is empty. Name the column to learn.")
         if self.decimal not in (None, ".", ","):
             raise UserError(f"decimal={self.decimal!r} must be '.' or ','")
@@ -102,6 +110,7 @@ class ColumnRequest:
 class Header(NamedTuple):
     """The record with the names of the columns."""
 
+    #: -1 if the user has given the names.
     place: int
     names: list[str]
     #: Whether the header has all wanted names.
@@ -112,6 +121,14 @@ def same_name(name: str) -> str:
     """Returns the same text for column names that differ only in letter case, blanks or #."""
     words = unicodedata.normalize("NFKC", name).casefold().replace("_", " ")
     return " ".join(words.strip("#\ufeff\u200b ").split())
+
+
+def wrong_names(source: str, names: Sequence[str], width: int) -> UserError:
+    """Returns the error for ``names=`` with another length than the rows."""
+    return UserError(
+        f"names= has {len(names)} names, but the rows of {source} have {width} cells. Name each "
+        "column, in order."
+    )
 
 
 def header(records: Iterable[Sequence[str]], wanted: Sequence[str]) -> Header:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,10 +12,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import needs, printable
+from fluffle.base.errors import needs
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import ClientData, doubts_about_empty
-from fluffle.worker.data.declared import ClassOrder, check_declared, numbered
+from fluffle.worker.data.declared import PART, ClassOrder, check_declared, numbered
+from fluffle.worker.data.origins import checksum_of
+from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.files.encoding_request import (
+    Categories,
+    EncodingRequest,
+    Fill,
+    Like,
+    Marks,
+    Missing,
+    Standardize,
+)
+from fluffle.worker.files.features import Features, doubts_about_words, facts_about
 from fluffle.worker.files.folders import (
     Choice,
     Patterns,
@@ -67,10 +78,17 @@ def read_csv(
     client: str | None = None,
     features: Sequence[str] | None = None,
     classes: Sequence[str] | None = None,
+    categories: Categories = (),
+    fill: Fill | None = None,
+    missing: Missing = (),
+    mark_missing: Marks = False,
+    standardize: Standardize = False,
+    like: Like | None = None,
     delimiter: str | None = None,
     decimal: str | None = None,
     encoding: str | None = None,
     sheet: str | None = None,
+    names: Sequence[str] | None = None,
     target_kind: TargetKind | None = None,
     class_order: ClassOrder = "value",
     drop_rows_with: Sequence[str] = (),
@@ -84,12 +102,23 @@ def read_csv(
 
     target: the column to learn, with numbers or words. Several columns of numbers are also allowed.
     client: the column that names each row's client. Names are text: 007 and 7 are two clients.
-    features: the columns of numbers to learn from. Default: all other columns except row numbers.
+    features: the columns to learn from. Default: all other columns except row numbers.
     classes: the words of the target, in the order of their numbers. Default: the sorted words.
         Sites that read their own files must give ``features`` and ``classes``, so that a number has
         the same meaning at all sites.
+    categories: the features that become one input for each category: ["sex"], or with the
+        categories in order, {"sex": ["f", "m"]}.
+    fill: what an empty cell among numbers becomes: "mean", a number, or {"age": "mean", "bmi": 25}.
+    missing: further cells of features that count as empty: ["-9"], or {"chol": [0]}.
+    mark_missing: the features that get a further input, which is 1 for an empty cell. True: those
+        that have empty cells.
+    standardize: the features to scale to mean 0 and deviation 1: True for all numbers, ["age"], or
+        with the mean and the deviation, {"age": (60, 10)}.
+    like: the training data, their ``encoding``, or a file such as ``model.encoding.json``. The
+        table gets the same features, categories and means.
     delimiter, decimal, encoding: such as ";", "," and "cp1252"; default: found in the file.
     sheet: the workbook's sheet. Default: the sheet that has the columns.
+    names: the names of all columns, in order, if the table has no header.
     target_kind: "classes" or "numbers". Default: numbers if each cell is a number such as
         ``1,234.5`` or ``5 kg``, or true or false. Codes such as ``007`` and words are classes.
     class_order: "value" sorts classes that are numbers as 1, 2, 10, and "text" as 1, 10, 2.
@@ -103,12 +132,20 @@ def read_csv(
 
     The file may be packed (.gz, .zip). A title, comments, empty rows and rows of totals are left
     out. ``ClientData.understood`` names them, and warns of cells that can have two meanings.
-    x has shape (rows, features), float32. Raises: UserError.
+    x has shape (rows, inputs), float32. Raises: UserError.
     """
+    request = EncodingRequest(
+        categories=categories,
+        fill=fill,
+        missing=missing,
+        mark_missing=mark_missing,
+        standardize=standardize,
+        like=like,
+    )
     wanted = ColumnRequest(
         target=target,
         client=client,
-        features=features,
+        features=request.features(features),
         classes=classes,
         decimal=decimal,
         target_kind=target_kind,
@@ -116,26 +153,18 @@ def read_csv(
         drop_rows_with=drop_rows_with,
         keep_index=keep_index,
         keep_totals=keep_totals,
+        is_like=like is not None,
     )
 
     def read(file: Path) -> Sheet:
-        from fluffle.worker.files.texts import read_text
-        from fluffle.worker.files.unpacked import is_workbook, unpacked
-        from fluffle.worker.files.workbooks import read_workbook
+        from fluffle.worker.files.formats import Format, sheet_in
 
         named = [name for name in wanted.named if name not in source.cells_in_path(file)]
-        data = unpacked(file, named)
-        if is_workbook(data):
-            return read_workbook(str(file), data, named, sheet)
-        if sheet is not None and file == Path(path):
-            raise UserError(f"{file} is not a workbook. Omit sheet=")
-        try:
-            return read_text(str(file), data, named, delimiter, encoding)
-        except csv.Error as error:
-            raise UserError(f"{file}, {error}") from None
+        form = Format(delimiter, encoding, sheet, names)
+        return sheet_in(file, named, form, is_alone=file == Path(path))
 
     source = _source(Path(path), _TABLES, wanted, files, by_file)
-    return _read(source, wanted, read)
+    return _read(source, wanted, request, read)
 
 
 @remembered
@@ -146,6 +175,12 @@ def read_parquet(
     client: str | None = None,
     features: Sequence[str] | None = None,
     classes: Sequence[str] | None = None,
+    categories: Categories = (),
+    fill: Fill | None = None,
+    missing: Missing = (),
+    mark_missing: Marks = False,
+    standardize: Standardize = False,
+    like: Like | None = None,
     decimal: str | None = None,
     target_kind: TargetKind | None = None,
     class_order: ClassOrder = "value",
@@ -160,10 +195,18 @@ def read_parquet(
     A folder may be partitioned, as in ``site=north/part-0.parquet``. Without ``client``, each
     subfolder is then a client.
     """
+    request = EncodingRequest(
+        categories=categories,
+        fill=fill,
+        missing=missing,
+        mark_missing=mark_missing,
+        standardize=standardize,
+        like=like,
+    )
     wanted = ColumnRequest(
         target=target,
         client=client,
-        features=features,
+        features=request.features(features),
         classes=classes,
         decimal=decimal,
         target_kind=target_kind,
@@ -171,6 +214,7 @@ def read_parquet(
         drop_rows_with=drop_rows_with,
         keep_index=keep_index,
         keep_totals=keep_totals,
+        is_like=like is not None,
     )
 
     def read(file: Path) -> Sheet:
@@ -178,7 +222,59 @@ def read_parquet(
 
         return read_sheet(file)
 
-    return _read(_source(Path(path), _PARQUET, wanted, files, by_file), wanted, read)
+    return _read(_source(Path(path), _PARQUET, wanted, files, by_file), wanted, request, read)
+
+
+def read_frame(
+    frame: Any,
+    *,
+    target: str | Sequence[str],
+    client: str | None = None,
+    features: Sequence[str] | None = None,
+    classes: Sequence[str] | None = None,
+    categories: Categories = (),
+    fill: Fill | None = None,
+    missing: Missing = (),
+    mark_missing: Marks = False,
+    standardize: Standardize = False,
+    like: Like | None = None,
+    decimal: str | None = None,
+    target_kind: TargetKind | None = None,
+    class_order: ClassOrder = "value",
+    drop_rows_with: Sequence[str] = (),
+    keep_index: bool = False,
+    keep_totals: bool = False,
+) -> ClientData:
+    """Reads a data frame of pandas, Polars or Arrow as ``read_csv`` reads a file.
+
+    None and NaN are empty cells. The index of pandas is not a column.
+    """
+    request = EncodingRequest(
+        categories=categories,
+        fill=fill,
+        missing=missing,
+        mark_missing=mark_missing,
+        standardize=standardize,
+        like=like,
+    )
+    wanted = ColumnRequest(
+        target=target,
+        client=client,
+        features=request.features(features),
+        classes=classes,
+        decimal=decimal,
+        target_kind=target_kind,
+        class_order=class_order,
+        drop_rows_with=drop_rows_with,
+        keep_index=keep_index,
+        keep_totals=keep_totals,
+        is_like=like is not None,
+    )
+    with needs("data", "reading tables needs pyarrow"):
+        from fluffle.worker.files.frame_sheet import SOURCE, frame_sheet
+    name = Path(SOURCE)
+    source = _Source(name, Choice([name], [], []), client)
+    return _read(source, wanted, request, lambda _: frame_sheet(frame))
 
 
 class _Source(NamedTuple):
@@ -239,10 +335,11 @@ class _Part(NamedTuple):
     """The examples of one file."""
 
     file: Path
+    #: The features before they are encoded.
     x: NDArray[np.float32]
     y: NDArray[Any]
     clients: NDArray[np.str_]
-    #: The unit of each column that has a unit.
+    #: The unit of each column that has a number, or "".
     units: dict[str, str]
 
     @property
@@ -254,7 +351,12 @@ class _Part(NamedTuple):
 class _Reading:
     """The examples of the files that are read so far, and what the user must know about them."""
 
-    features: Sequence[str] | None
+    request: EncodingRequest
+    has_several_files: bool
+    #: All further files must have the first file's features.
+    features: Features | None = None
+    #: For each column, the first file that has a number in it.
+    first_with: dict[str, _Part] = field(default_factory=dict)
     parts: list[_Part] = field(default_factory=list)
     doubts: list[str] = field(default_factory=list)
     #: The number of rows, lines and sheets that are left out, by kind.
@@ -267,10 +369,15 @@ class _Reading:
     def add(self, file: Path, table: FileTable) -> None:
         """Read the examples of a file. Raises: UserError."""
         wanted = table.wanted
-        own_features, left_out = table.features()
-        if self.features is None:  # all further files must have the first file's columns
-            self.features = own_features
-        known = set(map(same_name, self.features))
+        own_features, left_out = table.features(self._may_be_empty)
+        if self.features is None:
+            if not own_features:
+                raise UserError(
+                    f"{file} has no column from which a model can learn {some(wanted.targets)}. "
+                    "Name one in features=[…]."
+                )
+            self.features = Features(self.request.rules(own_features, str(file)))
+        known = set(map(same_name, self.features.names))
         left_out += [f"column {name}" for name in own_features if same_name(name) not in known]
         self.parts.append(_part(table, self.features, file))
         self.doubts += table.doubts
@@ -279,6 +386,18 @@ class _Reading:
         for name, count in table.missing.items():
             self.missing[same_name(name)] += count
         _check_same_kind(wanted, self.parts[0], self.parts[-1])
+        for name in self.parts[-1].units:
+            first = self.first_with.setdefault(name, self.parts[-1])
+            _check_same_unit(wanted, name, first, self.parts[-1])
+
+    def _may_be_empty(self, column: str) -> bool:
+        """One client may never have measured what the others have."""
+        is_filled = self.request.fill is not None and not isinstance(self.request.fill, Mapping)
+        return self.request.names(column) or (is_filled and self.has_several_files)
+
+    def units(self) -> dict[str, str]:
+        """Returns the unit of each column that has one."""
+        return {name: unit for name, part in self.first_with.items() if (unit := part.units[name])}
 
     def left_out(self) -> Iterator[str]:
         """Yields the rows and columns that are left out, such as ``2 empty rows``."""
@@ -294,7 +413,9 @@ class _Reading:
             yield f"{columns} in {count} files" if count > 1 else columns
 
 
-def _read(source: _Source, wanted: ColumnRequest, read: Callable[[Path], Sheet]) -> ClientData:
+def _read(
+    source: _Source, wanted: ColumnRequest, request: EncodingRequest, read: Callable[[Path], Sheet]
+) -> ClientData:
     """Reads the files, and joins their examples."""
     path = source.path
     files = source.choice.files
@@ -302,34 +423,40 @@ def _read(source: _Source, wanted: ColumnRequest, read: Callable[[Path], Sheet])
     check_declared("columns", 'features=["age", "stay"]', wanted.features, path)
     with needs("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.columns import FileTable
-    reading = _Reading(wanted.features, doubts=[*source.choice.doubts])
+        from fluffle.worker.files.formats import opened
+    reading = _Reading(request, len(files) > 1, doubts=[*source.choice.doubts])
     without_rows: dict[Path, NoRows] = {}
     for file in files:
         try:
-            sheet = _with_columns(_opened(file, read), source.cells_in_path(file))
+            sheet = _with_columns(opened(file, read), source.cells_in_path(file))
             reading.add(file, FileTable(str(file), sheet, wanted))
         except NoRows as error:
             without_rows[file] = error
-    if not reading.parts:
+    if reading.features is None or not reading.parts:
         raise without_rows[files[0]]
     data = _joined(source, wanted, reading)
-    features = reading.features or ()
-    units = reading.parts[0].units
+    features = reading.features.names
+    units = reading.units()
+    about_columns = [*_doubts_about_columns(wanted, reading.features, data)]
+    encoded = reading.features.encoded(data.x, units, path)
     left_out = [*reading.left_out(), *passed_over(source.choice.left_out)]
     if source.by_file:
         reading.doubts += doubts_about_empty([*map(stem_of, without_rows)])
     elif without_rows:
         left_out.append(f"{several(len(without_rows), 'file')} without rows")
-    doubts = shortened(
-        [*_doubts_about_columns(wanted, features, data), *reading.doubts, *_copies(reading.parts)]
-    )
+    if encoded is not None:
+        about_columns = [*_doubts_about_encoding(encoded, path), *about_columns]
+        data = replace(data, x=encoded.table.inputs(encoded.encoding), encoded=encoded)
+    doubts = shortened([*about_columns, *reading.doubts, *_copies(reading.parts)])
     facts = [several(len(reading.parts), "file")] if path.is_dir() else []
     facts += _facts(wanted, features, data, units)
+    facts += facts_about(encoded) if encoded else ()
     return replace(
         data,
         understood=line(path.resolve().name, [*facts, *doubts], left_out),
         doubts=doubts,
-        columns=tuple(features),
+        checksum=None if encoded else checksum_of(data.x),
+        columns=encoded.encoding.inputs if encoded else tuple(features),
         missing=tuple(
             (name, count)
             for name in (*features, *wanted.targets)
@@ -376,24 +503,27 @@ def _copies(parts: Sequence[_Part]) -> Iterator[str]:
 
 
 def _check_same_kind(wanted: ColumnRequest, first: _Part, part: _Part) -> None:
-    """Check that a file has the first file's units and kind of target. Raises: UserError."""
+    """Check that a file has the first file's kind of target. Raises: UserError."""
     if part.has_words != first.has_words:
         with_numbers, with_words = sorted((first, part), key=lambda read: read.has_words)
         raise UserError(
             f"column {wanted.target!r} contains words in {with_words.file}, but numbers in "
             f'{with_numbers.file}. If the cells are classes, add target_kind="classes".'
         )
-    for name in first.units.keys() | part.units.keys():
-        first_unit = first.units.get(name, "none")
-        unit = part.units.get(name, "none")
-        if unit != first_unit:
-            remedy = "list the other columns in features=[…]"
-            if name in wanted.targets:
-                remedy = 'add target_kind="classes" if the cells are classes'
-            raise UserError(
-                f"column {name!r} has the unit {first_unit} in {first.file}, but {unit} in "
-                f"{part.file}. Use one unit, or {remedy}."
-            )
+
+
+def _check_same_unit(wanted: ColumnRequest, name: str, first: _Part, part: _Part) -> None:
+    """Check that a column has the same unit in two files. Raises: UserError."""
+    first_unit = first.units[name] or "none"
+    unit = part.units[name] or "none"
+    if unit != first_unit:
+        remedy = "list the other columns in features=[…]"
+        if name in wanted.targets:
+            remedy = 'add target_kind="classes" if the cells are classes'
+        raise UserError(
+            f"column {name!r} has the unit {first_unit} in {first.file}, but {unit} in "
+            f"{part.file}. Use one unit, or {remedy}."
+        )
 
 
 def _facts(
@@ -416,46 +546,49 @@ def _facts(
         yield f"{several(len(data.clients), 'client')} by {wanted.client or 'file'}"
 
 
+def _doubts_about_encoding(encoded: Encoded, path: Path) -> Iterator[str]:
+    is_part = path.is_file() or PART.fullmatch(path.name)
+    parts = PART.findall(path.name) if is_part else []
+    if encoded.table.learns and parts and not parts[-1].lower().startswith("train"):
+        yield (
+            "the encoding comes from this table. If these are test examples, read them with "
+            "like=train"
+        )
+    yield from doubts_about_words(encoded)
+
+
 def _doubts_about_columns(
-    wanted: ColumnRequest, features: Sequence[str], data: ClientData
+    wanted: ColumnRequest, features: Features, data: ClientData
 ) -> Iterator[str]:
     """Yields warnings about columns that are probably not meant as features or as the target."""
     remedy = "choose other columns with features=[…]"
-    for name, column in zip(features, data.x.T, strict=True):
+    for rule, column in zip(features.rules, data.x.T, strict=True):
+        name = rule.column.name
         if isinstance(wanted.target, str) and is_code_of(column, data.y):
             yield (
                 f"{name} has one value for each value of {wanted.target}. If it is a copy of "
                 f"the target, {remedy}"
             )
-        if wanted.features is None and not wanted.keep_index and counts_rows(column):
+        if rule.column.categories is not None:
+            if len(column) >= _FEW and 2 * len(np.unique(column)) > len(column):
+                yield f"almost every row has its own category of {name}. If it is a name, {remedy}"
+        elif wanted.features is None and not wanted.keep_index and counts_rows(column):
             yield f"{name} goes up by 1 from row to row. If it is a row number, {remedy}"
     if data.classes and len(data.y) >= _FEW and 2 * len(np.unique(data.y)) > len(data.y):
         yield f"almost every row has its own class of {wanted.target}. Check the target"
 
 
-def _part(table: FileTable, features: Sequence[str], file: Path) -> _Part:
+def _part(table: FileTable, features: Features, file: Path) -> _Part:
     wanted = table.wanted
-    if not features:
-        raise UserError(
-            f"{file} has no column from which a model can learn {some(wanted.targets)}. Name one "
-            "in features=[…]."
-        )
-    table.use(features)
-    units: dict[str, str] = {}
-
-    def numbers(names: Sequence[str]) -> NDArray[np.float32]:
-        array = np.empty((len(table.rows), len(names)), np.float32)
-        for index, name in enumerate(names):
-            array[:, index], units[name] = table[name].numbers()
-        return array
-
-    x = numbers(features)
+    x, units = features.read(table)
     if isinstance(wanted.target, str):
         y, units[wanted.target] = table[wanted.target].target()
     else:
-        y = numbers(wanted.target)
+        y = np.empty((len(x), len(wanted.targets)), np.float32)
+        for index, name in enumerate(wanted.targets):
+            y[:, index], units[name] = table[name].numbers()
     clients = table[wanted.client].clients() if wanted.client else np.full(len(y), stem_of(file))
-    return _Part(file, x, y, clients, {name: unit for name, unit in units.items() if unit})
+    return _Part(file, x, y, clients, units)
 
 
 def _with_columns(sheet: Sheet, cells: Mapping[str, str]) -> Sheet:
@@ -468,15 +601,3 @@ def _with_columns(sheet: Sheet, cells: Mapping[str, str]) -> Sheet:
             sheet.columns.append(pa.chunked_array([pa.repeat(cell, len(sheet.columns[0]))]))
             sheet.from_folders |= {name}
     return sheet
-
-
-def _opened(file: Path, read: Callable[[Path], Sheet]) -> Sheet:
-    import pyarrow as pa
-
-    try:
-        return read(file)
-    except FileNotFoundError:
-        raise UserError(f"there is no file or folder {file}") from None
-    except (OSError, pa.ArrowException) as error:
-        said = printable(str(error), 300)
-        raise UserError(f"{file} cannot be read: {said}") from None

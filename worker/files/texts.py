@@ -18,7 +18,7 @@ from pyarrow import csv as arrow
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import cells
-from fluffle.worker.files.sheets import ENCODE, Header, NoRows, Sheet, header
+from fluffle.worker.files.sheets import ENCODE, Header, NoRows, Sheet, header, wrong_names
 from fluffle.worker.files.understood import several
 
 _DELIMITERS = (",", ";", "\t", "|")
@@ -42,11 +42,17 @@ class _Record(NamedTuple):
 
 
 def read_text(
-    source: str, data: bytes, wanted: Sequence[str], delimiter: str | None, encoding: str | None
+    source: str,
+    data: bytes,
+    wanted: Sequence[str],
+    delimiter: str | None,
+    encoding: str | None,
+    given: list[str] | None,
 ) -> Sheet:
     """Returns the table in this text. Lines above the header are left out. Raises: UserError.
 
     wanted: names of columns. The header is the first record that has all these names.
+    given: the columns' names, if the table has no header.
     """
     if delimiter is not None and (len(delimiter) != 1 or delimiter in '"\r\n' or delimiter > "~"):
         raise UserError(f"delimiter={delimiter!r} must be one character, such as ',' or ';'")
@@ -73,21 +79,33 @@ def read_text(
         candidates.append("\t")
     headers: dict[str, Header] = {}
     for mark in candidates:
-        headers[mark] = header(_cells(text, mark), wanted)
+        records = _cells(text, mark)
+        headers[mark] = header(records, wanted) if given is None else _first_row(records, given)
         if headers[mark].fits:
             break
     # If no header fits, the header with the most columns is meant.
     mark = max(headers, key=lambda mark: (headers[mark].fits, len(headers[mark].names)))
     if not headers[mark].fits:
+        if given is not None:
+            raise wrong_names(source, given, len(headers[mark].names))
         if encoding_error:
             raise encoding_error
         _check_header(source, text, wanted, headers[mark].names, delimiter)
     # Parsers do not recognise a quote after a blank, as in 1, "a, b".
     if mark.encode() + b' "' in text[: 1 << 20]:
         text = _without_spaces(text, mark)
-    table = _table(source, text, headers[mark].place, mark)
+    table = _table(source, text, headers[mark].place, mark, given)
     table.is_code_page = encoding_error is not None
+    table.may_lack_header = given is None
     return table
+
+
+def _first_row(records: Iterator[list[str]], given: Sequence[str]) -> Header:
+    """Returns the cells of the first row, and whether the given names fit them."""
+    filled = (row for row in records if any(row) and not row[0].lstrip().startswith("#"))
+    first = next(filled, [])
+    ends_with_delimiter = len(first) == len(given) + 1 and not first[-1].strip()
+    return Header(-1, first, fits=len(first) == len(given) or ends_with_delimiter)
 
 
 def _check_header(
@@ -110,7 +128,7 @@ def _check_header(
             "delimiter="
         )
     if all(cells.number(name) for name in names):
-        raise UserError(f"{source} has no header. Add a first line with the columns' names.")
+        raise UserError(f"{source} has no header. Name its {len(names)} columns in names=[…].")
 
 
 def _utf8(source: str, data: bytes, encoding: str | None) -> bytes:
@@ -202,11 +220,11 @@ def _without_spaces(text: bytes, delimiter: str) -> bytes:
     return written.getvalue().encode()
 
 
-def _table(source: str, text: bytes, place: int, delimiter: str) -> Sheet:
-    """Returns the table whose header is the record at this place."""
+def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str] | None) -> Sheet:
+    """Returns the table whose header is the record at this place, or has the given names."""
     records = _records(text, delimiter)
-    above = sum(any(record.cells) for record in itertools.islice(records, place))
-    head = next(records)
+    above = sum(any(record.cells) for record in itertools.islice(records, max(place, 0)))
+    head = next(records) if given is None else _Record(0, 0, given)
     following = next(records, None)
     first = following
     while first is not None and not first.cells:
@@ -218,7 +236,9 @@ def _table(source: str, text: bytes, place: int, delimiter: str) -> Sheet:
         names.append("")  # each row ends with a delimiter
     elif len(first.cells) == len(names) - 1 and not names[-1]:
         names.pop()  # only the header ends with a delimiter
-    elif _has_row_names(len(names), [first, next(records, first)], text, delimiter):
+    elif given is None and _has_row_names(
+        len(names), [first, next(records, first)], text, delimiter
+    ):
         names.insert(0, "")
     odd: list[tuple[int, str]] = []
 

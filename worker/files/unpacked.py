@@ -40,8 +40,9 @@ _TEXTS = {
     (b"insert into", b"create table", b"-- mysql", b"--\n-- postgresql"): (
         "has SQL commands. Export the table from the database as CSV."
     ),
-    (b"@relation",): "is ARFF. Save the table as CSV.",
 }
+#: ARFF often begins with a long description.
+_ARFF = re.compile(rb"(?:\xef\xbb\xbf)?(?:\s|%[^\r\n]*+)*+@relation\b", re.IGNORECASE)
 #: The errors that libraries raise for archives that are damaged, encrypted or of another kind.
 BROKEN = (
     EOFError,
@@ -70,6 +71,11 @@ def unpacked(file: Path, wanted: Sequence[str]) -> bytes:
     for starts, what in _OTHERS.items():
         if data.startswith(starts):
             raise UserError(f"{file} is not a text file with a table. It is {what}.")
+    if _ARFF.match(data):
+        raise UserError(
+            f"{file} is ARFF, the format of Weka and OpenML. Save the table as CSV, or use "
+            "fl.read_frame(pandas.DataFrame(scipy.io.arff.loadarff(FILE)[0]), target=…)."
+        )
     head = data[:500].lstrip(b"\xef\xbb\xbf \r\n\t").lower()
     for starts, said in _TEXTS.items():
         if head.startswith(starts):

@@ -15,7 +15,7 @@ from fluffle.base.errors import needs
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files.cells import OWN
-from fluffle.worker.files.sheets import NoRows, Sheet, header
+from fluffle.worker.files.sheets import Header, NoRows, Sheet, header, wrong_names
 from fluffle.worker.files.understood import several, some
 from fluffle.worker.files.xlsx import marks_of
 
@@ -23,8 +23,13 @@ from fluffle.worker.files.xlsx import marks_of
 DIGITS = 10**15
 
 
-def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | None) -> Sheet:
-    """Finds the sheet that has the wanted columns, and returns its table. Raises: UserError."""
+def read_workbook(
+    source: str, data: bytes, wanted: Sequence[str], sheet: str | None, given: list[str] | None
+) -> Sheet:
+    """Finds the sheet that has the wanted columns, and returns its table. Raises: UserError.
+
+    given: the columns' names, if the table has no header.
+    """
     with needs("data", "reading workbooks needs python-calamine"):
         import python_calamine as calamine
     try:
@@ -51,6 +56,10 @@ def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | 
         name: header(([*map(_text, row)] for row in cells), wanted) for name, cells in rows.items()
     }
     fitting = [name for name, head in heads.items() if head.fits]
+    if given is not None:
+        fitting = [name for name, cells in rows.items() if len(cells[0]) == len(given)]
+        if not fitting:
+            raise wrong_names(source, given, len(next(iter(rows.values()))[0]))
     if len(fitting) > 1:
         raise UserError(
             f"{source} has similar tables in the sheets {some(fitting)}. Choose one of them "
@@ -63,7 +72,9 @@ def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | 
     for row, column in marks.uncomputed:
         with suppress(IndexError):
             rows[chosen][row][column] = ""
-    table = _table(source, chosen, rows[chosen], heads[chosen].place, left_out)
+    head = heads[chosen] if given is None else Header(-1, given, fits=True)
+    table = _table(source, chosen, rows[chosen], head, left_out)
+    table.may_lack_header = given is None
     table.uncomputed = frozenset(cell.column for cell in marks.uncomputed)
     if marks.hidden_rows:
         table.doubts.append(f"including {several(marks.hidden_rows, 'hidden row')} of the sheet")
@@ -71,10 +82,12 @@ def read_workbook(source: str, data: bytes, wanted: Sequence[str], sheet: str | 
 
 
 def _table(
-    source: str, name: str, rows: list[list[Any]], place: int, left_out: Counter[str]
+    source: str, name: str, rows: list[list[Any]], head: Header, left_out: Counter[str]
 ) -> Sheet:
-    left_out["line above the header"] = sum(any(c != "" for c in row) for row in rows[:place])
-    names = [_text(cell).strip() for cell in rows[place]]
+    place = head.place
+    above = rows[: max(place, 0)]
+    left_out["line above the header"] = sum(any(c != "" for c in row) for row in above)
+    names = [name.strip() for name in head.names]
     below = rows[place + 1 :]
     if not below:
         raise NoRows(f"{source} has no rows below its header in row {place + 1}")

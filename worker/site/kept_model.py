@@ -3,6 +3,7 @@
 The files are::
 
     RUN_ID/model.keras     for a TorchTask: model.safetensors; for an ArrayTask: model.npz
+    RUN_ID/model.encoding.json    if a reader has encoded the site's table
     RUN_ID/report.txt      for people
     RUN_ID/report.json     the same facts for programs; written last
 """
@@ -21,11 +22,14 @@ from fluffle.base.durable import make_folders, replace_file, sync
 from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
+from fluffle.schemas.encoding import ENCODING_SUFFIX
 from fluffle.schemas.tensors import model_groups
 from fluffle.worker.data.declared import names_of
+from fluffle.worker.data.origins import any_is_encoded
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.site.contribution import Contribution, shown
 from fluffle.worker.site.held_out import HeldOut
+from fluffle.worker.tasks.description import encoding_at_site
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.task import Task
 
@@ -74,6 +78,7 @@ class KeptModel:
             file = trying(task, lambda: self._write(state))
             with file.open("rb") as written:
                 sync(written.fileno())
+            self._write_encoding(task, file)
             facts = self._facts(file, task, measured)
             lines = _lines(facts, measured.metrics)
             if contribution is not None:
@@ -98,6 +103,12 @@ class KeptModel:
             "held_out_examples": measured.examples or None,
             "metrics": {name: value if math.isfinite(value) else None for name, value in metrics},
         }
+
+    def _write_encoding(self, task: Task, model: Path) -> None:
+        # The check spares other tasks a further reading of their data.
+        encoding = encoding_at_site(task, "dataset") if any_is_encoded() else None
+        if encoding is not None:
+            replace_file(model.with_suffix(ENCODING_SUFFIX), encoding.as_json())
 
     def _write(self, state: Tensors | None) -> Path:
         plan = self._model.plan

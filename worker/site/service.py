@@ -56,6 +56,7 @@ from fluffle.schemas.run_task import CHECKS_TASK
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
 from fluffle.schemas.verdicts import COUNTED, verdicts_in
+from fluffle.worker.data.same_encoding import at_site
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.answers import failed_update, make_update
@@ -157,6 +158,7 @@ class ResidentService(Service):
         #: waiting.
         self._outside: tuple[str, float] | None = None
 
+    @at_site()
     def _watch_models(self) -> None:
         _log.info(f"{self._client} waits for a model")
         has_news = False

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hmac
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -20,11 +20,21 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.base.names import distinct_names
+from fluffle.schemas.encoding import MAX_CATEGORIES, Argument
 from fluffle.schemas.fields import MAX_METRIC
-from fluffle.schemas.statistics import MAX_CLASSES, MAX_COLUMNS, MAX_NAME, Column, Statistics
+from fluffle.schemas.statistics import (
+    MAX_CLASSES,
+    MAX_COLUMNS,
+    MAX_NAME,
+    Column,
+    EncodedColumn,
+    Statistics,
+)
 from fluffle.worker.aliases import Nested
 from fluffle.worker.data.declared import columns_of, names_of
 from fluffle.worker.data.origins import origin_of
+from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.same_encoding import encoded_of
 from fluffle.worker.data.structure import (
     are_measured,
     count_of,
@@ -57,6 +67,10 @@ class _Values:
     is_target: bool
     #: Shape (examples, …).
     array: NDArray[np.generic]
+    #: For a column that a reader encodes: the arguments that lack their value.
+    to_learn: tuple[Argument, ...] | None = None
+    #: The number of examples of each category. ``array`` then shows only which cells are empty.
+    categories: Mapping[str, int] | None = None
 
 
 class _Noise:
@@ -103,7 +117,8 @@ def statistics_of(
         raise Withheld("statistics need arrays from dataset(), not a stream or a Dataset")
     x, y = examples_of(task, "dataset")
     labels = _class_labels(task, y)
-    found = [*_columns(x, "x", names_of(task.columns))]
+    encoded = encoded_of(x)
+    found = [*(_raw_columns(encoded) if encoded else _columns(x, "x", names_of(task.columns)))]
     if labels is None:
         found += _columns(y, "y", None)
     if len(found) > MAX_COLUMNS:
@@ -114,11 +129,10 @@ def statistics_of(
     if examples is None:
         raise Withheld(f"the site has about {allowed.min_count} examples or fewer")
     columns = [
-        _described(values, examples, left_out.get(values.name, 0), allowed.min_count, noise)
-        if allowed.allows(values.name)
-        else Column(name=values.name, is_target=values.is_target)
-        for values in found
+        _column(values, examples, left_out.get(values.name, 0), allowed, noise) for values in found
     ]
+    if sum(len(one.encoded.categories) for one in columns if one.encoded) > MAX_CATEGORIES:
+        raise Withheld(f"the data have more than {MAX_CATEGORIES:,} categories")
     classes: dict[str, int | None] = {}
     if labels is not None and allowed.allows(CLASSES):
         classes = _classes(labels, names_of(task.classes), noise)
@@ -138,6 +152,8 @@ def _key(
     key = hmac.new(secret, f"statistics {allowed.noise} {left_out}".encode(), "sha256")
     for values in found:
         key.update(np.sort(_moments(values.array)).tobytes())
+        if values.categories is not None:
+            key.update(ascii(sorted(values.categories.items())).encode())
     if labels is not None:
         key.update(np.sort(labels).tobytes())
     return key.digest()
@@ -188,8 +204,44 @@ def _columns(part: Nested, half: str, declared: Sequence[str] | None) -> Iterato
             yield _Values(labels[name], half == "y", array[..., place])
 
 
+def _raw_columns(encoded: Encoded) -> Iterator[_Values]:
+    """Yields the columns of a table before they are filled, scaled or divided into categories."""
+    table = encoded.table
+    labels = distinct_names(encoded.encoding.features, _label)
+    counts = table.rows_by_category(encoded.encoding)
+    for rule, cells in zip(table.rules, table.values.T, strict=True):
+        name = rule.column.name
+        array = cells * 0 if name in counts else cells
+        yield _Values(labels[name], False, array, rule.to_learn, counts.get(name))
+
+
 def _label(name: str) -> str:
     return printable(name, MAX_NAME)
+
+
+def _column(
+    values: _Values, examples: int, left_out: int, allowed: SharedStatistics, noise: _Noise
+) -> Column:
+    """Returns what may be told about a column. The numbers are as in ``_described``."""
+    column = Column(name=values.name, is_target=values.is_target)
+    categories = {}
+    if allowed.allows(values.name):
+        column = _described(values, examples, left_out, allowed.min_count, noise)
+        categories = dict(_frequent_categories(values, noise))
+    if values.to_learn is None:
+        return column
+    encoded = EncodedColumn(to_learn=[*values.to_learn], categories=categories)
+    return column.model_copy(update={"encoded": encoded})
+
+
+def _frequent_categories(values: _Values, noise: _Noise) -> Iterator[tuple[str, int]]:
+    """The name of a rare category would show that some example has it. A name that would have to be
+    shortened is of no use.
+    """
+    for name, count in (values.categories or {}).items():
+        told = noise.count(count, f"category {values.name!r} {name!r}")
+        if told is not None and name == _label(name):
+            yield name, told
 
 
 def _described(values: _Values, examples: int, left_out: int, least: int, noise: _Noise) -> Column:
@@ -204,6 +256,8 @@ def _described(values: _Values, examples: int, left_out: int, least: int, noise:
     missing = noise.count(lacking + left_out, f"missing {lacking + left_out}")
     if min(count, has_value.sum()) < least:
         return Column(name=values.name, is_target=values.is_target)
+    if values.categories is not None:
+        return Column(name=values.name, count=count, missing=missing)
     mean, _ = noise.mean(means[has_value], f"mean {values.name}")
     distances = np.square(means[has_value] - mean) + squares[has_value] / counts[has_value]
     # A variance below its noise says nothing, and must not be used to scale inputs.

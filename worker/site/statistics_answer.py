@@ -8,6 +8,7 @@ import time
 from fluffle.base.errors import contained, describe
 from fluffle.schemas.statistics import Statistics, StatisticsRequest
 from fluffle.worker.data.declared import among_sites
+from fluffle.worker.data.same_encoding import encoded_of, for_statistics
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.statistics import Withheld, statistics_of
 from fluffle.worker.site.task_choice import TaskChoice
@@ -56,9 +57,15 @@ def _statistics(
     plan = request.plan_with_task()
     try:
         tasks.choose(plan)
-        task = open_data(tasks.own_plan(plan))
-        with among_sites():
-            trying(task, lambda: examples_of(task, "dataset"))
+        with for_statistics() as unfinished:
+            task = open_data(tasks.own_plan(plan))
+            with among_sites():
+                x, _ = trying(task, lambda: examples_of(task, "dataset"))
+        if unfinished and encoded_of(x) is None:
+            raise Withheld(
+                "to find the encoding, dataset() must return the examples of a reader, or of their "
+                "split(), without a change"
+            )
         return statistics_of(task, request.request_id, allowed, secret)
     finally:
         tasks.forget()

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from fluffle.schemas import UserError
+from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import FIRST_RELEASE, DataDescription, ExampleFacts
-from fluffle.worker.data.declared import names_of
+from fluffle.worker.data.declared import columns_of, names_of
 from fluffle.worker.data.facts import facts_of
 from fluffle.worker.data.origins import origin_of
 from fluffle.worker.data.readings import Reading, readings_of_run
+from fluffle.worker.data.same_encoding import at_site, encoding_of, is_as_read
 from fluffle.worker.data.structure import Examples, is_structured, leaves
-from fluffle.worker.tasks.task import StreamedTask, Task
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 
 
 def describe(task: Task, earlier: DataDescription) -> DataDescription:
@@ -59,7 +62,19 @@ def _facts_of_part(
         "classes": names_of(task.classes) or origin_of(y).classes,
         "units": origin_of(x).units,
     }
-    return facts.model_copy(update=names)
+    are_as_read = is_as_read(x) and columns_of(x) == names["columns"]
+    return facts.model_copy(update=names | {"encoding": encoding_of(x), "are_as_read": are_as_read})
+
+
+def encoding_at_site(task: Task, part: str) -> Encoding | None:
+    """Returns the encoding that the task of a run with sites has in its code; None if this process
+    cannot tell.
+
+    part: the method that returns examples here, such as "test".
+    """
+    with suppress(Exception), at_site():  # a model is saved without its data, too
+        return encoding_of(examples_of(task, part).x)
+    return None
 
 
 def _check_order_of_classes(readings: dict[str, Reading]) -> None:

@@ -30,6 +30,7 @@ from fluffle.worker.data.declared import (
 from fluffle.worker.data.frames import as_float32, column_names, numeric
 from fluffle.worker.data.origins import origin_of, tell_of
 from fluffle.worker.data.partitions import held_out, noisy, partition, tell_of_others
+from fluffle.worker.data.same_encoding import check_same_encoding, warn_if_learnt_from
 from fluffle.worker.data.structure import (
     Examples,
     count_of,
@@ -355,6 +356,8 @@ def _as_declared(task: Task, part: str, given: Examples) -> Examples:
     # Sites must declare their classes, and do not take them from the training data.
     if part != "dataset" and task.clients and have_names:
         training = _training(task, part)
+    check_same_encoding(given.x, training.x, source)
+    warn_if_learnt_from(given.x, training.x, source)
     check_same_kind(given, training, classes is not None, source)
     if columns is None or is_structured(given.x):
         x = _like_training(given.x, training.x, source)

@@ -33,7 +33,8 @@ def statistics(
     json: options.OneObject = False,
 ) -> None:
     """Ask the sites of an experiment for statistics of their training examples: counts, classes,
-    means, deviations and missing values. The command points out columns that differ.
+    means, deviations and missing values. The command points out columns that differ, and prints
+    the values that the encoding of the task's table lacks.
 
     A site answers if it is running, has the experiment's task, and has [statistics] in its policy.
     No aggregator needs to run. Connect as the aggregator's user.
@@ -44,6 +45,7 @@ def statistics(
 
     from fluffle.config.lookup import load_source
     from fluffle.sites.pooled import Pooled
+    from fluffle.sites.pooled_encoding import is_encoded
     from fluffle.sites.survey import ask_for_statistics
 
     experiment, code = load_source(file, settings or [], os.environ)
@@ -59,7 +61,10 @@ def statistics(
     _print_counts(console, pooled)
     _print_columns(console, pooled)
     console.print("Sites add a little noise to each number, and withhold small counts.\n")
-    _print_normalization(console, pooled)
+    if is_encoded(pooled):
+        _print_encoding(console, pooled)
+    else:
+        _print_normalization(console, pooled)
     for line in [*without, *pooled.differences()]:
         console.print(printable(line, 2000), style="yellow", soft_wrap=True)
 
@@ -74,6 +79,9 @@ def _normalization(pooled: Pooled) -> dict[str, list[float]]:
 
 
 def _as_json(pooled: Pooled, absent: dict[str, str]) -> dict[str, Any]:
+    from fluffle.sites.pooled_encoding import arguments_of, is_encoded
+
+    has_model_inputs = bool(pooled.inputs()) and not is_encoded(pooled)
     shown = {"examples", "classes", "columns"}
     columns = [
         {
@@ -93,7 +101,8 @@ def _as_json(pooled: Pooled, absent: dict[str, str]) -> dict[str, Any]:
             "classes": {name: asdict(total) for name, total in pooled.classes.items()},
             "columns": columns,
         },
-        "normalization": _normalization(pooled) if pooled.inputs() else None,
+        "normalization": _normalization(pooled) if has_model_inputs else None,
+        "encoding": arguments_of(pooled),
         "differences": list(pooled.differences()),
     }
 
@@ -125,21 +134,31 @@ def _print_counts(console: Console, pooled: Pooled) -> None:
 
 
 def _print_columns(console: Console, pooled: Pooled) -> None:
+    from fluffle.sites.pooled_encoding import pooled_categories
+
     if len(pooled.columns) > _SHOWN_COLUMNS:
         console.print(f"The data have {len(pooled.columns):,} columns. --json has their numbers.")
     elif pooled.columns:
         rows = [row for column in pooled.columns for row in _rows(column)]
         _print_table(console, [["column", "site", "mean", "deviation", "missing"], *rows])
+    counts = [
+        [f"{column.name}={name}", *(_count(by_site.get(site)) for site in pooled.answers)]
+        for column in pooled.columns
+        for name, by_site in pooled_categories(column).items()
+    ]
+    if 0 < len(counts) <= _SHOWN_COLUMNS:
+        _print_table(console, [["category", *pooled.answers], *counts])
 
 
 def _rows(column: PooledColumn) -> list[list[str]]:
     rows = []
+    has_words = any(one.encoded and one.encoded.categories for one in column.by_site.values())
+    without = "" if has_words else _WITHHELD
     for site, one in column.by_site.items():
-        missing = _WITHHELD if one.missing is None else f"{one.missing:,}"
-        rows.append(["", site, *_spread(column.spreads.get(site)), missing])
+        rows.append(["", site, *_spread(column.spreads.get(site), without), _count(one.missing)])
     is_partial = 0 < len(column.spreads) < len(column.by_site)
     whose = f"{len(column.spreads)} of {len(column.by_site)} sites" if is_partial else _ALL
-    rows.append(["", whose, *_spread(column.spread), _total(column.missing)])
+    rows.append(["", whose, *_spread(column.spread, without), _total(column.missing)])
     rows[0][0] = column.name
     return rows
 
@@ -159,6 +178,33 @@ def _print_normalization(console: Console, pooled: Pooled) -> None:
     console.print()
 
 
+def _print_encoding(console: Console, pooled: Pooled) -> None:
+    from fluffle.sites.pooled_encoding import arguments_of
+
+    arguments = arguments_of(pooled)
+    if not arguments:
+        return
+    console.print("For the task's reader. Keep the values that it has for other columns:")
+    withheld: dict[str, None] = {}
+    for name, values in arguments.items():
+        # repr keeps a site's words inside their quotes.
+        console.print(f"{name}={values!r},", soft_wrap=True)
+        if isinstance(values, dict):
+            withheld |= {column: None for column, value in values.items() if value is None}
+    if withheld:
+        said = f"No site has told about {', '.join(withheld)}. Replace None by your own values."
+        console.print(printable(said, 2000))
+    if arguments.keys() & {"categories", "mark_missing"}:
+        console.print("Categories and empty cells that are rare at every site are not listed.")
+    if any(pooled.differences()):
+        console.print("These values include the differences below. Correct wrong data first.")
+    console.print()
+
+
+def _count(count: int | None) -> str:
+    return _WITHHELD if count is None else f"{count:,}"
+
+
 def _share(count: int | None, examples: int) -> list[str]:
     return [_WITHHELD, ""] if count is None else [f"{count:,}", f"{count / examples:.1%}"]
 
@@ -173,5 +219,5 @@ def _percent(total: Total, examples: int) -> str:
     return "" if total.is_partial else f"{total.count / examples:.1%}"
 
 
-def _spread(spread: Spread | None) -> list[str]:
-    return [f"{spread.mean:.5g}", f"{spread.deviation:.3g}"] if spread else [_WITHHELD, ""]
+def _spread(spread: Spread | None, without: str) -> list[str]:
+    return [f"{spread.mean:.5g}", f"{spread.deviation:.3g}"] if spread else [without, ""]

@@ -2,7 +2,7 @@
 
 To export metrics, or weights as NumPy arrays, only the run folder is needed. To export a model,
 its framework is needed, too. If the names of the columns or classes are known, they are written
-beside the model: ``model.names.json``.
+beside the model: ``model.names.json``. So is the encoding of a table: ``model.encoding.json``.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from fluffle.base.outputs import may_replace, trying_to
 from fluffle.base.rows import as_csv
 from fluffle.results.model import (
     Places,
+    encoding_of_run,
     engine_of_run,
     keras_model,
     last_stage,
@@ -35,6 +36,7 @@ from fluffle.results.model import (
     task_of,
 )
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.provenance import ExampleFacts
 from fluffle.schemas.tensors import model_groups
@@ -120,7 +122,9 @@ def export(
         path.parent.mkdir(parents=True, exist_ok=True)
         write(path)
         if kind == "npz":
-            _write_names(path, last_stage(folder).data.of_model)
+            facts = last_stage(folder).data.of_model
+            _write_names(path, facts)
+            _write_encoding(path, facts.encoding if facts else None)
     return path
 
 
@@ -182,6 +186,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         best_file = folder / f"best{engine.suffix}"
         trying(task, lambda: write(last_file, last))
         _write_names(last_file, last_stage(folder).data.of_model, task)
+        _write_encoding(last_file, encoding_of_run(folder, plan, task))
         if best is not None and best.version == last.version:
             shutil.copyfile(last_file, best_file)
         elif best is not None:
@@ -252,6 +257,11 @@ def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = No
         model.with_suffix(".names.json").write_text(text, encoding="utf-8", errors="replace")
 
 
+def _write_encoding(model: Path, encoding: Encoding | None) -> None:
+    if encoding is not None:
+        model.with_suffix(ENCODING_SUFFIX).write_text(encoding.as_json(), encoding="utf-8")
+
+
 def _write_version(engine: Engine, plan: Plan, path: Path, weights: Weights) -> None:
     """Write a model's file with the task that this process has trained."""
     model = engine.model_for_folder(plan, weights.tensors)
@@ -283,6 +293,7 @@ def _write_model(
         if is_torch:
             engine.save(engine.model(plan, weights.tensors, state), plan, path)
             _write_names(path, last_stage(weights.folder).data.of_model, task)
+            _write_encoding(path, encoding_of_run(weights.folder, plan, task))
             return
         if task is not None and not engine.uses_keras:
             task.model()  # without a Keras model, this raises before Keras is imported
@@ -301,6 +312,7 @@ def _write_model(
             if not description.parts:  # an earlier release, or an aggregator without data
                 description = trying(task, partial(describe, task, description))
         _write_names(path, description.of_model, task)
+        _write_encoding(path, encoding_of_run(weights.folder, plan, task))
 
 
 def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:

@@ -27,6 +27,7 @@ from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.plugins.registry import usual_code
 from fluffle.plugins.user_code import HERE, forget_changed
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import Stage
 
 if TYPE_CHECKING:
@@ -160,6 +161,18 @@ def task_of(plan: Plan) -> Task | None:
     with suppress(UserError):
         return load_task(plan)
     return None
+
+
+def encoding_of_run(folder: Path, plan: Plan, task: Task | None) -> Encoding | None:
+    """Returns how a table becomes the model's inputs, if that is known. An aggregator of sites has
+    read no data, so the encoding is then that of the task's test examples.
+    """
+    from fluffle.worker.tasks.description import encoding_at_site
+
+    facts = last_stage(folder).data.of_model
+    if facts is not None:
+        return facts.encoding
+    return encoding_at_site(task, "test") if task is not None and plan.residents else None
 
 
 def run_model(folder: Path, plan: Plan, places: Places, weights: Tensors) -> Any:

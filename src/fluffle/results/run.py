@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from html import escape
@@ -23,7 +25,8 @@ from fluffle.plugins.user_code import as_registered, registered
 from fluffle.results.client_results import with_results
 from fluffle.results.frames import frame, update_rows
 from fluffle.results.model import Places, last_stage, plan_of_run, run_model
-from fluffle.schemas import Experiment, Tensors, UserError
+from fluffle.schemas import Experiment, Plan, Tensors, UserError
+from fluffle.schemas.encoding import Encoding
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -160,6 +163,12 @@ class Run:
         facts = last_stage(self.folder).data.of_model
         return () if facts is None else facts.classes
 
+    @property
+    def encoding(self) -> Encoding | None:
+        """How a table's columns become the model's inputs. None if the run did not store any."""
+        facts = last_stage(self.folder).data.of_model
+        return None if facts is None else facts.encoding
+
     def weights(self, version: int | str = "last") -> Tensors:
         """Returns a version's arrays as a dict by name. version: "last", "best" or a number.
 
@@ -181,17 +190,37 @@ class Run:
 
     def model_of(self, version: int | str) -> Any:
         """Returns the model of a version ("last", "best" or a number), like ``model``."""
+        tensors = self.weights(version)
+        with self._plan() as plan:
+            return run_model(self.folder, plan, self._places, tensors)
+
+    def predict(self, table: Any, version: int | str = "last") -> Any:
+        """Returns the model's outputs for each row of a data frame or of a table's file. The table
+        is encoded as the training data were, and then goes through the task's ``preprocess``.
+
+        An ArrayTask needs the method ``predict(weights, x)``. Raises: UserError.
+        """
+        from fluffle.results.prediction import predictions
+
+        tensors = self.weights(version)
+        with self._plan() as plan:
+            return predictions(self.folder, plan, self._places, tensors, table)
+
+    @property
+    def _places(self) -> Places:
+        return Places(self.code, self._data, self._accept_changes)
+
+    @contextmanager
+    def _plan(self) -> Iterator[Plan]:
         from fluffle.worker.engines.runtime import configure
 
         configure(cores())
-        tensors = self.weights(version)
-        places = Places(self.code, self._data, self._accept_changes)
         with (
             as_python_warnings(),
             as_registered(_TASKS.get(self)),
-            plan_of_run(self.folder, places) as plan,
+            plan_of_run(self.folder, self._places) as plan,
         ):
-            return run_model(self.folder, plan, places, tensors)
+            yield plan
 
     # ---- what it looks like
 

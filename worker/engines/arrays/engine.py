@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.tables.training import DEFAULT_ENGINE
@@ -47,6 +51,17 @@ class ArrayEngine(Engine):
 
     def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> Tensors:
         return own_arrays(weights)
+
+    def predict(self, model: Tensors, task: Task | None, x: NDArray[np.float32]) -> Any:
+        # ArrayTask has no such method, because it would hide that of a user's second base class.
+        method = getattr(task, "predict", None)
+        if method is None:
+            raise UserError(
+                "only the code of an ArrayTask can apply its arrays. Add the method "
+                "predict(self, weights, x), or get the inputs from fl.read_inputs(table, "
+                "like=run.encoding)."
+            )
+        return method(dict(model), x)
 
     def model_for_folder(self, plan: Plan, weights: Tensors) -> Tensors:
         """The arrays have the same names as in ``fluffle export --format npz``."""

@@ -109,6 +109,12 @@ class TorchEngine(Engine):
 
         return trying(load_task(plan), lambda: model_with(plan, weights, state))
 
+    def predict(self, model: nn.Module, task: Task | None, x: NDArray[np.float32]) -> Any:
+        from fluffle.worker.engines.torch.inference import outputs_of
+
+        assert task is not None
+        return outputs_of(model, task, x)
+
     def save(self, model: nn.Module, plan: Plan, path: Path) -> None:
         """Write the model's ``state_dict`` as a safetensors file. Raises: UserError, OSError."""
         from fluffle.worker.engines.torch.files import save

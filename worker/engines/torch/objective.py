@@ -124,7 +124,7 @@ class Objective:
                 self._loss_of_step, outputs = self._stepped(batch, x)
                 self._loss_of_step = self._one_number(self._loss_of_step, divisors)
             return outputs
-        given = outputs = _called(self._model, x)
+        given = outputs = called(self._model, x)
         if not (isinstance(given, tuple) and self.has_own_loss):
             outputs = getattr(given, "logits", given)  # as in transformers
         self._predicted = outputs, given
@@ -151,7 +151,7 @@ class Objective:
             stepped = method(*arguments)
         if not (seen or self._model.training):
             with suppress(Exception):  # the module need not have a ``forward`` for these inputs
-                seen.append(_called(self._model, x))
+                seen.append(called(self._model, x))
         loss = stepped.get("loss") if isinstance(stepped, Mapping) else stepped
         return loss, getattr(seen[0], "logits", seen[0]) if seen else None
 
@@ -396,7 +396,8 @@ def _is_of_pytorch(function: Any) -> bool:
     return str(getattr(_kind_of(function), "__module__", "")).startswith("torch.")
 
 
-def _called(model: nn.Module, x: Nested) -> Nested:
+def called(model: nn.Module, x: Nested) -> Nested:
+    """Returns what the model returns for these inputs, which may be several."""
     if isinstance(x, torch.Tensor):
         return model(x)
     if isinstance(x, Mapping):

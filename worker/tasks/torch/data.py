@@ -19,6 +19,8 @@ from fluffle.worker.aliases import Leaf, Nested
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.declared import columns_of, reordered
 from fluffle.worker.data.origins import Origin, note, origin_of
+from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.same_encoding import check_same_encoding
 from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
 from fluffle.worker.tasks.torch.labels import Place, is_of_hugging_face, labels_of_items
 
@@ -197,6 +199,8 @@ def _joined(parts: Mapping[str, Part], source: str) -> Part:
     if 0 < len(datasets) < len(parts):
         raise UserError(f"{source}: give each client a Dataset, or each client a pair (x, y)")
     first = next(iter(parts.values())).examples
+    for name, part in parts.items():
+        check_same_encoding(part.examples.x, first.x, f"{source}[{name!r}]")
     try:
         alike = [_like(first, one.examples, f"{source}[{name!r}]") for name, one in parts.items()]
         examples = mapped(lambda *arrays: np.concatenate(arrays), *alike)
@@ -204,7 +208,8 @@ def _joined(parts: Mapping[str, Part], source: str) -> Part:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"{source}: the clients' examples differ in shape ({error})") from None
-    note(Origin(columns=columns_of(first.x)), examples["x"])
+    encoded = Encoded.joined([origin_of(part.examples.x).encoded for part in parts.values()])
+    note(Origin(columns=columns_of(first.x), encoded=encoded), examples["x"])
     note(Origin(classes=_common_classes(parts, source), columns=columns_of(first.y)), examples["y"])
     sizes = [count_of(part.examples.y) for part in parts.values()]
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)

@@ -1,0 +1,71 @@
+"""How the columns of a table become a model's inputs. An encoding is only data."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from pydantic import BaseModel, Field, FiniteFloat, model_validator
+
+#: The readers' arguments whose values can come from the training examples.
+Argument = Literal["categories", "fill", "mark_missing", "standardize"]
+#: The largest number of categories in a column.
+MAX_CATEGORIES = 1000
+#: The ending of the file beside a model, as in ``model.encoding.json``.
+ENCODING_SUFFIX = ".encoding.json"
+
+
+class ColumnEncoding(BaseModel, frozen=True, extra="forbid"):
+    """What becomes of one column. Cells are filled first, and then standardised."""
+
+    name: str
+    #: Each category is an input of 0 or 1. None: the column has numbers.
+    categories: tuple[str, ...] | None = None
+    #: Further cells that count as empty, such as "-9".
+    missing: tuple[str, ...] = ()
+    #: The number or the category of an empty cell. None: an empty cell among numbers is refused,
+    #: and among categories it has 0 in each input.
+    fill: FiniteFloat | str | None = None
+    #: Whether a further input is 1 where the cell was empty.
+    mark_missing: bool = False
+    #: The mean that is subtracted, and the deviation by which the result is divided.
+    standardize: tuple[FiniteFloat, Annotated[FiniteFloat, Field(gt=0)]] | None = None
+    #: The unit in the cells of the training data, such as "kg".
+    unit: str = ""
+
+    @model_validator(mode="after")
+    def _check_kind(self) -> Self:
+        if self.categories is None:
+            fits = not isinstance(self.fill, str)
+        else:
+            fits = self.fill in (None, *self.categories) and self.standardize is None
+        if not fits:
+            raise ValueError(f"fill or standardize does not fit the column {self.name!r}")
+        return self
+
+    @property
+    def inputs(self) -> list[str]:
+        """The names of the inputs that this column becomes."""
+        names = [self.name]
+        if self.categories is not None:
+            names = [f"{self.name}={category}" for category in self.categories]
+        return [*names, f"{self.name} is missing"] if self.mark_missing else names
+
+
+class Encoding(BaseModel, frozen=True, extra="forbid"):
+    """How the columns of a table become a model's inputs, in order."""
+
+    columns: tuple[ColumnEncoding, ...] = Field(min_length=1)
+
+    @property
+    def features(self) -> tuple[str, ...]:
+        """The names of the table's columns."""
+        return tuple(column.name for column in self.columns)
+
+    @property
+    def inputs(self) -> tuple[str, ...]:
+        """The names of the model's inputs, such as ``age``, ``age is missing`` and ``sex=f``."""
+        return tuple(name for column in self.columns for name in column.inputs)
+
+    def as_json(self) -> str:
+        """Returns the text of a file that ``like=`` of a reader takes."""
+        return self.model_dump_json(indent=1, exclude_defaults=True) + "\n"

@@ -1,0 +1,59 @@
+"""Finds the values that the task's encoding lacks, from the statistics of all sites."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, get_args
+
+from fluffle.schemas.encoding import Argument
+from fluffle.sites.pooled import Pooled, PooledColumn
+from fluffle.worker.data.spellings import categories_of, places_among
+
+
+def pooled_categories(column: PooledColumn) -> dict[str, dict[str, int | None]]:
+    """Returns each category's number of examples by site. A withheld number is None."""
+    told = {site: one.encoded.categories for site, one in column.by_site.items() if one.encoded}
+    counts: Counter[str] = Counter()
+    for own in told.values():
+        counts.update(own)
+    # The task's own list may have two spellings on purpose.
+    is_listed = "categories" not in _to_learn(column)
+    categories = tuple(counts) if is_listed else categories_of(counts)
+    found: dict[str, dict[str, int | None]] = {name: dict.fromkeys(told) for name in categories}
+    for site, own in told.items():
+        for count, place in zip(own.values(), places_among(own, categories), strict=True):
+            if place is not None:
+                found[categories[place]][site] = count
+    return found
+
+
+def arguments_of(pooled: Pooled) -> dict[str, Any]:
+    """Returns the readers' arguments, with a value for each column in which the task lacks one. A
+    value that all sites have withheld is None.
+    """
+    arguments: dict[str, Any] = {}
+    for argument in get_args(Argument):
+        columns = [column for column in pooled.inputs() if argument in _to_learn(column)]
+        if columns and argument == "mark_missing":
+            arguments[argument] = [column.name for column in columns if column.missing.count]
+        elif columns:
+            arguments[argument] = {column.name: _value(argument, column) for column in columns}
+    return arguments
+
+
+def is_encoded(pooled: Pooled) -> bool:
+    """Returns whether the columns are those of a table before its encoding."""
+    return any(one.encoded for column in pooled.columns for one in column.by_site.values())
+
+
+def _to_learn(column: PooledColumn) -> set[str]:
+    return {name for one in column.by_site.values() if one.encoded for name in one.encoded.to_learn}
+
+
+def _value(argument: str, column: PooledColumn) -> Any:
+    if argument == "categories":
+        return [*pooled_categories(column)] or None
+    if (spread := column.spread) is None:
+        return None
+    mean = float(f"{spread.mean:.7g}")
+    return mean if argument == "fill" else (mean, float(f"{spread.deviation:.4g}") or 1.0)

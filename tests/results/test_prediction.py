@@ -1,0 +1,118 @@
+"""A run stores the encoding of its table, and predicts from raw rows with every kind of task."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import fluffle as fl
+from fluffle.results.export import export
+from tests.worker.files.test_encoding import ALL, INPUTS, by_pandas, patients
+
+TASK = """
+from functools import cached_property
+
+import numpy as np
+
+import fluffle as fl
+
+
+class Linear(fl.ArrayTask):
+    @cached_property
+    def data(self):
+        return fl.read_csv(self.data_dir / "t.csv", target="ill", **ARGUMENTS)
+
+    def dataset(self):
+        return self.data.examples
+
+    def weights(self):
+        return {"w": np.zeros(self.data.x.shape[1], np.float32)}
+
+    def train(self, weights, client, rng, state):
+        x, y = self.dataset()
+        return {"w": np.linalg.lstsq(x, y, rcond=None)[0].astype(np.float32)}, len(y), {}, {}
+
+    def evaluate(self, weights):
+        return {"loss": float(np.square(self.predict(weights, self.data.x) - self.data.y).mean())}
+
+    def predict(self, weights, x):
+        return x @ weights["w"]
+"""
+NEW = patients(1).drop(columns="ill").iloc[:, ::-1]
+EXPECTED = by_pandas(NEW, patients()).astype(np.float32)
+
+
+def simulate(folder: Path, task: Any, **keys: Any) -> fl.Run:
+    keys = {"clients": 2, "versions": 1, "clock": "virtual", "progress": False} | keys
+    return fl.run(task=task, out=folder / "run", **keys)
+
+
+def linear_run(folder: Path, arguments: dict[str, Any], code: str = TASK) -> fl.Run:
+    patients().to_csv(folder / "t.csv", index=False)
+    (folder / "linear.py").write_text(code.replace("ARGUMENTS", repr(arguments)))
+    return simulate(folder, "linear.py:Linear", code=folder)
+
+
+def parts() -> tuple[fl.ClientData, fl.ClientData]:
+    train = fl.read_frame(patients(), target="ill", **ALL)
+    return train, fl.read_frame(patients(2), target="ill", like=train)
+
+
+def test_a_run_predicts_and_is_exported_without_its_data(tmp_path: Path) -> None:
+    linear_run(tmp_path, ALL)
+    (tmp_path / "t.csv").unlink()
+    NEW.to_csv(tmp_path / "new.csv", sep=";", decimal=",", index=False)
+    run = fl.load(tmp_path / "run")
+    assert run.columns == INPUTS
+    for table in (NEW, tmp_path / "new.csv"):
+        np.testing.assert_allclose(run.predict(table), EXPECTED @ run.model["w"], atol=1e-4)
+    export(run.folder, "npz", "last", tmp_path / "mine.npz")
+    for file in (tmp_path / "mine.encoding.json", run.folder / "model.encoding.json"):
+        np.testing.assert_allclose(fl.read_inputs(NEW, like=file), EXPECTED, atol=1e-5)
+
+
+def test_a_table_of_numbers_needs_no_encoding(tmp_path: Path) -> None:
+    code = TASK.replace("self.data.examples", "self.data.split(0.2)[0].examples")
+    run = linear_run(tmp_path, {"features": ["weight", "pain"]}, code)
+    expected = NEW[["weight", "pain"]].to_numpy() @ run.model["w"]
+    np.testing.assert_allclose(run.predict(NEW), expected, atol=1e-4)
+    assert run.encoding is None
+
+
+@pytest.mark.parametrize("change", ["x = x / 2", "x /= 2"])
+@pytest.mark.parametrize("arguments", [ALL, {"features": ["weight", "pain"]}])
+def test_inputs_that_the_task_has_changed_are_not_guessed(
+    change: str, arguments: dict[str, Any], tmp_path: Path
+) -> None:
+    changed = f"x, y = self.data.examples; {change}; return x, y"
+    run = linear_run(tmp_path, arguments, TASK.replace("return self.data.examples", changed))
+    with pytest.raises(fl.UserError, match="does not show how a table becomes"):
+        run.predict(NEW)
+    assert not (run.folder / "model.encoding.json").exists()
+
+
+@pytest.mark.tensorflow
+def test_keras_predicts_and_test_examples_need_the_same_encoding(tmp_path: Path) -> None:
+    import keras
+
+    model = keras.Sequential([keras.Input((len(INPUTS),)), keras.layers.Dense(2, "softmax")])
+    train, test = parts()
+    alone = fl.read_frame(patients(2), target="ill", **ALL)
+    with pytest.raises(fl.UserError, match=r"test\(\) has another encoding .* like=train"):
+        simulate(tmp_path / "wrong", fl.keras_task(model, train, alone))
+    run = simulate(tmp_path, fl.keras_task(model, train, test))
+    np.testing.assert_allclose(fl.load(run.folder).predict(NEW), run.model(EXPECTED), atol=1e-5)
+
+
+def test_pytorch_predicts_after_preprocess(tmp_path: Path) -> None:
+    torch = pytest.importorskip("torch")
+    train, test = parts()
+    other = fl.read_frame(patients(3), target="ill", like=train)
+    model = torch.nn.Linear(len(INPUTS), 2)
+    task = fl.torch_task(model, {"a": train, "b": other}, test, preprocess=lambda x: x * 2)
+    run = simulate(tmp_path, task, partition="natural")
+    expected = run.model(torch.from_numpy(EXPECTED * 2)).detach()
+    np.testing.assert_allclose(run.predict(NEW), expected, atol=1e-4)

@@ -1,0 +1,241 @@
+"""Words and empty cells. The right inputs come from pandas and scikit-learn."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fluffle as fl
+from fluffle import UserError
+from tests.worker.files.test_tables import save_workbook
+
+ALL: dict[str, Any] = {
+    "categories": ["sex", "pain"],
+    "fill": "mean",
+    "mark_missing": True,
+    "standardize": True,
+}
+INPUTS = ("age", "age is missing", "weight", "sex=f", "sex=m", "pain=1", "pain=2", "pain=10")
+SMALL = "age,sex,ward,y\n30,f,a,0\n,m,b,1\n50,f,a,1\n70,m,,0\n"
+
+
+def patients(seed: int = 0, count: int = 60) -> pd.DataFrame:
+    rng = np.random.default_rng(seed)
+    age = rng.normal(60, 10, count).round(1)
+    age[::5] = np.nan
+    sex = rng.choice(["m", "f"], count)
+    weight = rng.normal(80, 9, count).round(2)
+    pain = rng.choice([10, 2, 1], count)
+    ill = (sex == "m").astype(int)
+    ill[::7] = 1
+    return pd.DataFrame({"age": age, "weight": weight, "sex": sex, "pain": pain, "ill": ill})
+
+
+def by_pandas(frame: pd.DataFrame, train: pd.DataFrame) -> np.ndarray:
+    numbers = train[["age", "weight"]]
+    scaled = (frame[numbers.columns].fillna(numbers.mean()) - numbers.mean()) / numbers.std(ddof=0)
+    words = pd.get_dummies(frame[["sex", "pain"]], columns=["sex", "pain"], prefix_sep="=")
+    inputs = pd.concat([scaled, words, frame["age"].isna().rename("age is missing")], axis=1)
+    return inputs.reindex(columns=INPUTS, fill_value=0).to_numpy(float)
+
+
+def read(folder: Path, text: str, name: str = "t.csv", **arguments: Any) -> fl.ClientData:
+    (folder / name).write_text(text, encoding="utf-8")
+    return fl.read_csv(folder / name, target="y", **arguments)
+
+
+def saved(form: str, frame: pd.DataFrame, folder: Path, **arguments: Any) -> fl.ClientData:
+    arguments["target"] = "ill"
+    if form == "frame":
+        return fl.read_frame(frame, **arguments)
+    if form == "frame with types":
+        return fl.read_frame(frame.convert_dtypes().astype({"sex": "category"}), **arguments)
+    if form == "parquet":
+        frame.astype({"pain": float}).to_parquet(folder / "t.parquet")
+        return fl.read_parquet(folder / "t.parquet", **arguments)
+    if form == "folder":
+        for name, part in frame.groupby(np.arange(len(frame)) // 20):
+            part.to_csv(folder / f"{name}.csv", index=False)
+        return fl.read_csv(folder, **arguments)
+    if form.endswith("no header"):
+        arguments["names"] = [*frame.columns]
+    if form.startswith("workbook"):
+        rows = frame.astype(object).where(frame.notna(), None).to_numpy().tolist()
+        head = [] if "names" in arguments else [[*frame.columns]]
+        return fl.read_csv(save_workbook(folder / "t.xlsx", Data=[*head, *rows]), **arguments)
+    options: dict[str, Any] = {
+        "German": {"sep": ";", "decimal": ",", "index": False, "encoding": "utf-16"},
+        "R": {"na_rep": "NA", "quoting": 2},
+        "no header": {"header": False, "index": False, "na_rep": "?"},
+    }
+    frame.astype({"pain": float}).to_csv(folder / "t.csv", **options[form])
+    return fl.read_csv(folder / "t.csv", **arguments)
+
+
+FORMS = ["frame", "frame with types", "parquet", "folder", "German", "R", "no header"]
+FORMS += ["workbook", "workbook with no header"]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_every_form_of_a_table_gives_the_inputs_of_pandas(form: str, tmp_path: Path) -> None:
+    frame = patients()
+    data = saved(form, frame, tmp_path, **ALL)
+    assert (data.columns, data.doubts) == (INPUTS, ())
+    np.testing.assert_allclose(data.x, by_pandas(frame, frame), atol=1e-5)
+    assert "empty cells: 12 of age" in data.understood
+
+
+def test_a_test_table_gets_the_inputs_of_scikit_learn() -> None:
+    pytest.importorskip("sklearn")
+    from sklearn import compose, impute, pipeline, preprocessing
+
+    train, test = patients(), patients(1).replace({"pain": {10: 3}})
+    numbers = pipeline.make_pipeline(preprocessing.StandardScaler(), impute.SimpleImputer())
+    encoder = compose.make_column_transformer(
+        (numbers, ["age"]),
+        (impute.MissingIndicator(), ["age"]),
+        (numbers, ["weight"]),
+        (preprocessing.OneHotEncoder(handle_unknown="ignore"), ["sex", "pain"]),
+    ).fit(train)
+    data = fl.read_frame(test, target="ill", like=fl.read_frame(train, target="ill", **ALL))
+    np.testing.assert_allclose(data.x, encoder.transform(test), atol=1e-5)
+
+
+def test_split_takes_the_encoding_only_from_the_training_rows() -> None:
+    frame = patients().assign(ill=np.arange(60))
+    kept, aside = (part.y for part in fl.read_frame(frame, target="ill", **ALL).split(0.25))
+    frame.loc[aside, "weight"] = 1e4
+    frame.loc[aside[0], "sex"] = "d"
+    train, test = fl.read_frame(frame, target="ill", **ALL).split(0.25)
+    assert train.columns == test.columns == INPUTS
+    for part, rows in ((train, kept), (test, aside)):
+        np.testing.assert_allclose(part.x, by_pandas(frame.loc[rows], frame.loc[kept]), atol=2e-4)
+    assert "sex: 'd' (1×) is none of the categories f, m" in test.understood
+    with pytest.raises(UserError, match="Split first"):
+        replace(train, x=train.x / 2).split(0.5)
+
+
+def test_given_values_are_used_as_they_are(tmp_path: Path) -> None:
+    data = read(
+        tmp_path,
+        SMALL,
+        categories={"sex": ["m", "d", "f"], "ward": ["b", "a"]},
+        fill={"AGE": 40, "ward": "b"},
+        missing={"age": [70]},
+        mark_missing=["ward"],
+        standardize={"age": (50, 10)},
+    )
+    assert data.x.tolist() == [
+        [-2, 0, 0, 1, 0, 1, 0],
+        [-1, 1, 0, 0, 1, 0, 0],
+        [0, 0, 0, 1, 0, 1, 0],
+        [-1, 1, 0, 0, 1, 0, 1],
+    ]
+
+
+def test_other_spellings_and_unknown_categories_are_named_and_shift_nothing(tmp_path: Path) -> None:
+    text = "sex,y\nm,0\nM,1\nm ,1\nf,0\nNA,1\n,0\n"
+    data = read(tmp_path, text, categories=["sex"])
+    assert data.columns == ("sex=f", "sex=m", "sex=NA")
+    assert "reads 'M' as 'm'" in data.understood
+    assert "add missing=['NA']" in data.understood
+    data = read(tmp_path, text, categories={"sex": ["m", "f"]})
+    assert data.x.tolist() == [[1, 0], [1, 0], [1, 0], [0, 1], [0, 0], [0, 0]]
+    assert "'NA' (1×) is none of the categories" in data.understood
+    data = read(tmp_path, text, categories={"sex": ["m", "M", "f"]}, missing=["NA"])
+    assert (data.x.sum(axis=0).tolist(), data.doubts) == ([2, 1, 1], ())
+
+
+def test_a_client_may_lack_all_values_of_a_column(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("age,dose,y\n1,,0\n2,,1\n")
+    (tmp_path / "b.csv").write_text("age,dose,y\n3,2 mg,0\n4,4 mg,1\n")
+    data = fl.read_csv(tmp_path, target="y", fill="mean")
+    assert (data.x[:, 1].tolist(), data.units) == ([3, 3, 2, 4], ("dose in mg",))
+    with pytest.raises(UserError, match="has the unit kg, but the training data have mg"):
+        fl.read_inputs(pd.DataFrame({"age": [1], "dose": ["2 kg"]}), like=data)
+
+
+def test_the_arguments_in_the_refusals_can_be_pasted(tmp_path: Path) -> None:
+    arguments: dict[str, Any] = {}
+    for pattern in (r"add (fill='mean')\.$", r"write (categories=\['sex', 'ward'\])\.$"):
+        with pytest.raises(UserError, match=pattern) as refusal:
+            read(tmp_path, SMALL, **arguments)
+        arguments |= eval(f"dict({re.findall(pattern, str(refusal.value))[0]})")
+    assert read(tmp_path, SMALL, **arguments).x[1].tolist() == [50, 0, 1, 0, 1]
+
+
+WORDS = {"categories": ["sex", "ward"]}
+MANY = "id,y\n" + "".join(f"p{n},0\n" for n in range(1001))
+
+
+@pytest.mark.parametrize(
+    ("text", "arguments", "said"),
+    [
+        (SMALL, {"categories": ["sexx"]}, "names 'sexx', which is not a feature. Did you mean"),
+        (SMALL, {"categories": ["y"]}, "names 'y', which is not a feature"),
+        (SMALL, {"categories": True}, "must name columns"),
+        (SMALL, {"categories": {"sex": "fm"}}, "must have a list of 1 to 1,000 different words"),
+        (SMALL, {"categories": {"sex": {"f", "m"}}}, "has no order"),
+        (SMALL, {"categories": {"sex": None}}, "has None for 'sex'"),
+        (SMALL, WORDS | {"fill": "median"}, "must be 'mean' or a number for 'age'"),
+        (SMALL, WORDS | {"fill": float("nan")}, "must be 'mean' or a number"),
+        (SMALL, WORDS | {"fill": {"sex": "mean"}}, "so fill= must name one"),
+        (SMALL, WORDS | {"mark_missing": ["age"]}, "Add fill={'age': 'mean'}"),
+        (SMALL, WORDS | {"standardize": ["sex"]}, "Remove it from standardize="),
+        (SMALL, WORDS | {"standardize": {"age": (1, 0)}}, "a deviation above 0"),
+        (SMALL, {"like": "nowhere.json"}, "which cannot be read"),
+        (SMALL, {"like": __file__}, "is not an encoding"),
+        ("a,y\n1,0\n-9.0,1\n", {"missing": [-9]}, "line 3, column 'a': '-9.0' is a missing value"),
+        ("a,y\n1,0\nn.d.,1\n", {"fill": 0}, "add missing=['n.d.']."),
+        ("a,b,y\n1,,0\n2,,1\n", {"fill": {"b": "mean"}}, "'b' has only empty cells"),
+        ("a,y\n1,0\n2,\n", {"fill": 0}, "drop_rows_with=['']."),
+        pytest.param(MANY, {"categories": ["id"]}, "more than 1,000 categories", id="many"),
+        ("0.5,0.25,A\n0.1,0.75,B\n", {}, "no header, name its 3 columns in names=[…]"),
+        ("x,s,e\nx,t,p\n", {}, "no header, name its 3 columns"),
+        ("1,2,A\n3,4,B\n", {"names": ["a", "y"]}, "has 2 names, but the rows of"),
+        ("x,2,A\n3,4,B\n", {"names": ["a", "b", "y"]}, "line 1, column 'a': 'x' is not a number"),
+        pytest.param("% a, b\n" * 200 + "\n@RELATION r\n", {}, "is ARFF", id="ARFF"),
+    ],
+)
+def test_a_refusal_names_its_cause(
+    text: str, arguments: dict[str, Any], said: str, tmp_path: Path
+) -> None:
+    with pytest.raises(UserError, match=re.escape(said)):
+        read(tmp_path, text, **arguments)
+
+
+def test_a_test_file_that_is_encoded_by_itself_gets_a_warning(tmp_path: Path) -> None:
+    train = read(tmp_path, SMALL, "train.csv", fill="mean", **WORDS)
+    assert "like=train" not in train.understood
+    assert "like=train" in read(tmp_path, SMALL, "test.csv", fill="mean", **WORDS).understood
+    with pytest.raises(UserError, match="like= already says"):
+        read(tmp_path, SMALL, like=train, fill=0)
+
+
+def test_new_rows_are_encoded_by_the_file_and_each_row_stays(tmp_path: Path) -> None:
+    train = fl.read_frame(patients(), target="ill", fill="mean", categories=["sex", "pain"])
+    assert train.encoding is not None
+    (tmp_path / "e.json").write_text(train.encoding.as_json())
+    new = pd.DataFrame(
+        {"note": None, "pain": [2, None], "sex": ["x", None], "weight": [70, None], "age": None}
+    )
+    with pytest.warns(UserWarning, match=r"sex: 'x' \(1×\) is none of the categories f, m"):
+        x = fl.read_inputs(new, like=tmp_path / "e.json")
+    age, weight = patients()[["age", "weight"]].mean()
+    np.testing.assert_allclose(x, [[age, 70, 0, 0, 0, 1, 0], [age, weight, *[0] * 5]], rtol=1e-6)
+
+
+def test_clients_that_were_read_one_by_one_must_have_one_encoding() -> None:
+    first = fl.read_frame(patients(), target="ill", **ALL)
+    alone = fl.read_frame(patients(1), target="ill", **ALL)
+    with pytest.raises(UserError, match="b has another encoding"):
+        fl.ClientData.of({"a": first.examples, "b": alone.examples})
+    second = fl.read_frame(patients(1), target="ill", like=first)
+    train, _ = fl.ClientData.of({"a": first.examples, "b": second.examples}).split(0.2)
+    assert (train.encoding, train.columns) == (first.encoding, INPUTS)

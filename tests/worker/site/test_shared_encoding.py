@@ -1,0 +1,116 @@
+"""Sites find one encoding by statistics, train only with it, and store it beside the model."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+from rich.console import Console
+
+import fluffle as fl
+from fluffle.commands.statistics import _print_columns, _print_encoding
+from fluffle.schemas import ClientUpdate, Plan
+from fluffle.schemas.statistics import Column, Statistics, StatisticsRequest
+from fluffle.sites.pooled import Pooled
+from fluffle.sites.pooled_encoding import arguments_of
+from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.site.service import ResidentService
+from fluffle.worker.site.statistics_answer import _statistics
+from fluffle.worker.site.task_choice import TaskChoice
+from fluffle.worker.tasks import registry
+from tests.results.test_prediction import TASK
+from tests.worker.files.test_encoding import ALL, INPUTS, by_pandas, patients
+from tests.worker.site.test_service import Scripted, experiment
+
+FEATURES = {"features": ["age", "weight", "sex", "pain"]}
+RUN = experiment(task={"name": "linear.py:Linear", "clients": 0}, training={})
+
+
+def use(folder: Path, frame: pd.DataFrame, arguments: dict[str, Any]) -> None:
+    frame.to_csv(folder / "t.csv", index=False)
+    (folder / "linear.py").write_text(TASK.replace("ARGUMENTS", repr(FEATURES | arguments)))
+    registry.forget()
+    registry.use(f"{folder / 'linear.py'}:Linear", folder)
+
+
+def told(folder: Path, frame: pd.DataFrame, **policy: Any) -> Statistics:
+    use(folder, frame, ALL)
+    plan = Plan.of(RUN, "delta")
+    request = StatisticsRequest(request_id="r", waits_until=time.time(), plan=plan, task={})
+    gate = Gate(Scripted().port, SitePolicy.model_validate({"statistics": policy}))
+    answer = _statistics(
+        request, gate, TaskChoice(lambda: gate.policy, None, stay=False), b"secret"
+    )
+    return Statistics.model_validate_json(answer.body())
+
+
+def serve(folder: Path) -> list[object]:
+    """Lets the site train once, and ends the run. Returns the site's answers."""
+    federation = Scripted()
+    weights = {"trainable/w": np.zeros(len(INPUTS), np.float32)}
+    answers: list[object] = []
+
+    def end_the_run(answer: object) -> None:
+        answers.append(answer)
+        federation.publish(1, final=True, experiment=RUN, tensors=weights)
+
+    gate = Gate(federation.port, SitePolicy())
+    service = ResidentService(gate, "lab-3", models_folder=folder, on_turn=end_the_run)
+    federation.publish(0, experiment=RUN, tensors=weights)
+    service.run()
+    return answers
+
+
+def test_the_printed_arguments_encode_as_all_rows_together_do(
+    tmp_path: Path, said: list[str]
+) -> None:
+    # Given sites with other spellings, of which one lacks a category and one has a rare word
+    north = patients(1, 400)
+    south = patients(2, 200).query("pain != 10").assign(age=lambda rows: rows.age + 5)
+    north.loc[:2, "sex"] = "rare"
+    shouting = south.assign(sex=south.sex.str.upper())
+    answers = {"north": told(tmp_path, north, noise=0), "south": told(tmp_path, shouting, noise=0)}
+    assert b"rare" not in answers["north"].body()
+    # When the organiser pastes what the command prints
+    console = Console(record=True, markup=False, width=100)
+    _print_columns(console, Pooled(answers))
+    assert "pain=10" in console.export_text()
+    _print_encoding(console, Pooled(answers))
+    lines = [line for line in console.export_text().splitlines() if line.endswith(",")]
+    arguments = eval(f"dict({''.join(lines)})")
+    # Then a site trains, names its word, and stores the encoding of all rows
+    said.clear()
+    use(tmp_path, north, arguments)
+    assert isinstance(serve(tmp_path)[0], ClientUpdate)
+    assert any("sex: 'rare' (3×) is none of the categories f, m" in line for line in said)
+    x = fl.read_inputs(south, like=tmp_path / "run" / "model.encoding.json")
+    np.testing.assert_allclose(x, by_pandas(south, pd.concat([north, south])), atol=0.02)
+
+
+def test_a_site_does_not_train_with_its_own_means(tmp_path: Path) -> None:
+    use(tmp_path, patients(), ALL)
+    with pytest.raises(fl.UserError, match=r"the same encoding.*fluffle statistics prints them"):
+        serve(tmp_path)
+
+
+def test_the_policy_withholds_categories_and_the_order_of_rows_does_not_matter(
+    tmp_path: Path,
+) -> None:
+    frame = patients(1, 200)
+    answer = told(tmp_path, frame, may_leave=["age", "pain"])
+    assert answer == told(tmp_path, frame[::-1], may_leave=["age", "pain"])
+    arguments = arguments_of(Pooled({"north": answer}))
+    assert arguments["categories"] == {"sex": None, "pain": ["1", "2", "10"]}
+    assert arguments["fill"] == {"age": pytest.approx(frame.age.mean(), abs=2), "weight": None}
+
+
+def test_an_answer_without_an_encoding_has_only_the_fields_of_earlier_releases() -> None:
+    body = Statistics(request_id="r", columns=[Column(name="age")]).body()
+    fields = ["name", "is_target", "count", "missing", "mean", "deviation"]
+    assert [*json.loads(body)["columns"][0]] == fields

@@ -1,0 +1,39 @@
+"""Finds the spellings of one word, such as ``M`` and ``m``."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Mapping, Sequence
+
+from fluffle.worker.data.declared import in_class_order
+
+
+def alike(word: str) -> str:
+    """Returns a form of the word that is the same for all its spellings. Spellings have the same
+    form if they differ only in letter case, blanks, kinds of dashes, a final period, a final
+    ``.0``, or the time ``00:00`` after a date.
+    """
+    bare = " ".join(unicodedata.normalize("NFKC", word).casefold().split()).rstrip(".")
+    bare = re.sub("[‐‑‒–—−]", "-", bare)
+    return re.sub(r"^(\d+)\.0+$|(?<=\d)[t ]00:00(?::00(?:\.0+)?)?$", r"\1", bare)
+
+
+def categories_of(counts: Mapping[str, int]) -> tuple[str, ...]:
+    """Returns the most frequent spelling of each word. The order does not depend on spellings."""
+    usual: dict[str, str] = {}
+    for word in sorted(counts, key=lambda word: (-counts[word], word)):
+        usual.setdefault(alike(word), word)
+    return tuple(usual[form] for form in in_class_order(usual))
+
+
+def places_among(words: Iterable[str], categories: Sequence[str]) -> list[int | None]:
+    """Returns the place of each word's category; None if it has none. Another spelling counts if it
+    fits only one category.
+    """
+    exact = {category: place for place, category in enumerate(categories)}
+    similar: dict[str, int | None] = {}
+    for category, place in exact.items():
+        form = alike(category)
+        similar[form] = None if form in similar else place
+    return [exact.get(word, similar.get(alike(word))) for word in words]
