@@ -103,6 +103,9 @@ def test_keras_predicts_and_test_examples_need_the_same_encoding(tmp_path: Path)
     alone = fl.read_frame(patients(2), target="ill", **ALL)
     with pytest.raises(fl.UserError, match=r"test\(\) has another encoding .* like=train"):
         simulate(tmp_path / "wrong", fl.keras_task(model, train, alone))
+    raw = (NEW, train.y)
+    with pytest.raises(fl.UserError, match=r"read_frame.*categories=\['sex'\]"):
+        simulate(tmp_path / "raw", fl.keras_task(model, raw, raw))
     run = simulate(tmp_path, fl.keras_task(model, train, test))
     np.testing.assert_allclose(fl.load(run.folder).predict(NEW), run.model(EXPECTED), atol=1e-5)
 

@@ -16,6 +16,7 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import LossOrMetric
 from fluffle.worker.checks.missing_values import example_with, pieces
+from fluffle.worker.data.frames import column_names, columns_of_words
 from fluffle.worker.data.structure import Examples, is_structured, named_leaves
 from fluffle.worker.keras_internals import producer_of
 from fluffle.worker.tasks.keras.losses import loss_of
@@ -33,7 +34,9 @@ _ROUNDED = 1e-6
 
 def check_arrays(part: str, examples: Examples) -> None:
     """Check that all arrays have the same number of examples, and at least one example. Also check
-    that the labels are not words. Raises: UserError.
+    that the labels are not words, and that no data frame mixes words and numbers.
+
+    Raises: UserError.
     """
     counts = {}
     for name, array in (*named_leaves(examples.x, "x"), *named_leaves(examples.y, "y")):
@@ -46,6 +49,13 @@ def check_arrays(part: str, examples: Examples) -> None:
             raise UserError(f"{part}(): {first} examples in x, but {count} in {name}")
     if not first:
         raise UserError(f"{part}() returned no examples")
+    for name, array in named_leaves(examples.x, "x"):
+        words = columns_of_words(array)
+        if 0 < len(words) < len(column_names(array)):  # a model may look up a frame of only words
+            raise UserError(
+                f"{part}(): {name} has columns of words beside numbers. Read the data frame with "
+                f"fl.read_frame(frame, target=…, categories={printable(repr(words), 300)})."
+            )
     for name, array in named_leaves(examples.y, "y"):
         labels = np.asarray(array[:1]).reshape(-1)
         if len(labels) and isinstance(labels[0], str | bytes):

@@ -21,6 +21,8 @@ log = logging.getLogger(__name__)
 #: The types of the missing values that pandas and Polars put among numbers.
 _MISSING = ("NoneType", "NAType")
 _NUMBERS = (Real, Decimal, np.bool_)
+#: The number of rows in which Fluffle looks for words.
+_FIRST_ROWS = 100
 
 
 def column_names(frame: Leaf) -> tuple[str, ...]:
@@ -43,6 +45,16 @@ def columns_at(table: Leaf, places: Sequence[int]) -> Leaf:
     if labels := _labels(table):
         return table.select([labels[place] for place in places])
     return table[..., list(places)]
+
+
+def columns_of_words(frame: Leaf) -> list[str]:
+    """Returns the columns of a data frame that have text in one of their first rows."""
+    if not (names := column_names(frame)):
+        return []
+    rows = frame.iloc if hasattr(frame, "iloc") else frame
+    cells = np.asarray(rows[:_FIRST_ROWS])
+    columns = zip(names, cells.T, strict=True) if cells.dtype.hasobject else ()
+    return [name for name, column in columns if any(isinstance(cell, str) for cell in column)]
 
 
 def matching_places(

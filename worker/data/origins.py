@@ -84,7 +84,9 @@ def origin_of(array: object) -> Origin:
 
 def checksum_of(array: NDArray[Any]) -> int:
     """Returns a number that shows whether the user's code has changed an array."""
-    return zlib.crc32(np.ascontiguousarray(array).data)
+    array = np.ascontiguousarray(array)
+    # Readers return float32, and some other types have no buffer.
+    return zlib.crc32(array.data) if array.dtype == np.float32 else -1
 
 
 def any_is_encoded() -> bool:

@@ -176,10 +176,12 @@ class Encoded:
 
     @classmethod
     def joined(cls, parts: Sequence[Encoded | None]) -> Encoded | None:
-        """Returns the rows of all parts, which have one encoding; None if none is encoded."""
+        """Returns the rows of all parts; None if none is encoded. If the encodings differ, the
+        result is the first part, which does not give the joined inputs.
+        """
         tables = [part.table for part in parts if part is not None]
         first = next(filter(None, parts), None)
-        if first is None or any(len(one.rules) != len(first.table.rules) for one in tables):
+        if first is None or any(part and part.encoding != first.encoding for part in parts):
             return first
         words: list[tuple[str, ...]] = [()] * len(first.table.rules)
         values = []
