@@ -64,6 +64,7 @@ nav:
       - Results of a run: results.md
       - Metrics: metrics.md
       - Sweeps: sweeps.md
+      - Was it worth it?: baselines.md
       - Measured: measured.md
   - RabbitMQ and sites:
       - Run on RabbitMQ: rabbitmq.md

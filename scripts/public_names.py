@@ -25,6 +25,7 @@ PARTS = {
         "torch_script": ("torch_task",),
         "experiment": ("Experiment",),
         "single_turn": ("one_turn",),
+        "worth_it": ("baselines",),
         "stopped": ("Stopped",),
         "user_error": ("UserError",),
     },

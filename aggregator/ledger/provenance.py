@@ -138,11 +138,9 @@ def code_change(
     return None
 
 
-def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool:
-    """Returns whether the code or the data differ from those of the run in the folder. Raises:
-    UserError if they differ, unless the user accepts changes.
-
-    version: the run's newest. A run that failed before version 1 has no results to mix.
+def change_of(run: RunContext, meta: dict[str, str]) -> str | None:
+    """If the code or the data differ from those of the run in the folder, returns a text that says
+    so, and how to undo the change.
     """
     change = code_change(run.folder, meta, run.experiment, run.code)
     for stage in stages_of(run.folder, meta)[-1:]:
@@ -156,6 +154,16 @@ def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool
                 f"The task was changed after the run in {run.folder} had started: {difference}. "
                 "Restore the values that its functions read, or seed those that are random"
             )
+    return change
+
+
+def check_unchanged(run: RunContext, meta: dict[str, str], version: int) -> bool:
+    """Returns whether the code or the data differ from those of the run in the folder. Raises:
+    UserError if they differ, unless the user accepts changes.
+
+    version: the run's newest. A run that failed before version 1 has no results to mix.
+    """
+    change = change_of(run, meta)
     if change is not None and version > 0 and not run.accept_changes:
         raise UserError(
             f"{change}, or choose another --out. To continue with the change, add {ACCEPT}."

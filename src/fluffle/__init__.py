@@ -23,7 +23,7 @@ if TYPE_CHECKING:
         with_model,
     )
     from fluffle.aggregator.triggers.base import Held, Trigger
-    from fluffle.api import Stopped, load, one_turn, run
+    from fluffle.api import Stopped, baselines, load, one_turn, run
     from fluffle.results.run import Run, Verified
     from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
     from fluffle.schemas.encoding import Encoding
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 #: The public names: of runs, sweeps, tasks, data, clients' training, and aggregation.
 __all__ = ["Experiment", "Run", "Stopped", "UserError", "Verified", "load", "one_turn", "run"]
-__all__ += ["Halving", "Range", "Sweep", "SweepStopped", "sweep"]
+__all__ += ["Halving", "Range", "Sweep", "SweepStopped", "baselines", "sweep"]
 __all__ += ["ArrayTask", "ClientData", "Examples", "StreamedTask", "Task", "keras_task"]
 __all__ += ["TorchTask", "over_all", "torch_task"]
 __all__ += ["load_data", "read_csv", "read_hub", "read_images", "read_npz", "read_parquet"]
@@ -75,7 +75,7 @@ _MODULES = {
     "fluffle.sweeps.halving": ("Halving",),
     "fluffle.sweeps.random_search": ("Range",),
     "fluffle.results.run": ("Run", "Verified"),
-    "fluffle.api": ("Stopped", "load", "one_turn", "run"),
+    "fluffle.api": ("Stopped", "baselines", "load", "one_turn", "run"),
     "fluffle.sweeps.sweep": ("Sweep", "SweepStopped", "sweep"),
     "fluffle.schemas": ("ClientUpdate", "Experiment", "Tensors", "UserError"),
     "fluffle.worker.data.client_data": ("ClientData",),

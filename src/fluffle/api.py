@@ -1,4 +1,4 @@
-"""``fl.run`` and ``fl.load``."""
+"""``fl.run``, ``fl.load`` and the other functions for whole runs."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from fluffle.worker.tasks.registry import data_at, given_data
 
 if TYPE_CHECKING:
     from fluffle.monitor.tracking import Tracker
+    from fluffle.sweeps.sweep import Sweep
 
 _log = logging.getLogger(__name__)
 
@@ -161,6 +162,38 @@ def one_turn(
     start = Path(initial) if isinstance(initial, str | Path) else initial
     with _alone(), data_at(None if data is None else Path(data)):
         return turns.one_turn(resolved.experiment, resolved.code, str(client), start)
+
+
+def baselines(
+    *runs: str | Path | Run | Sweep,
+    clients: int = 10,
+    turns: int | None = None,
+    initial: str | Path | Tensors | None = None,
+    data: str | Path | None = None,
+) -> list[dict[str, Any]]:
+    """Train two baselines for finished runs: all data in one place, and each client alone. The
+    runs' figures, tables and ``Run.clients`` then show them. Returns three rows of metrics for each
+    run, whose ``trained_as`` is "federated", "pooled" or "alone".
+
+    runs: runs or sweeps, or their folders.
+    clients: how many clients train alone. If a run has more, they are chosen at random.
+    turns: the number of turns of each baseline. Default: an amount of work like that of the run.
+    initial: the weights with which the runs began, if they had this argument.
+    data: the place of the task's data, if they were moved after the run.
+    Raises: UserError.
+    """
+    from fluffle.runner.baselines import Wanted, check_has_baselines, train_baselines
+    from fluffle.sweeps.results import run_folders
+
+    start = Path(initial) if isinstance(initial, str | Path) else initial
+    wanted = Wanted(clients, turns, start, None if data is None else Path(data).resolve())
+    folders = run_folders([Path(r) if isinstance(r, str | Path) else r.folder for r in runs])
+    if not folders:
+        raise UserError("There is nothing to compare yet: no run in these folders has a version.")
+    for folder in folders:
+        check_has_baselines(folder, wanted)
+    with _alone(), nullcontext() if logs.are_installed() else logs.installed("info", "text"):
+        return [row for folder in folders for row in train_baselines(folder, wanted)]
 
 
 @contextmanager

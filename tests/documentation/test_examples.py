@@ -57,6 +57,7 @@ CERTIFICATE = "tests/integration/test_site_certificate.py"
 NOT_RUN = {
     ("README.md", "make run"): "every run of the tests begins with `make test`",
     ("README.md", "docker compose"): COMPOSE,
+    ("docs/baselines.md", "fluffle baselines"): "tests/runner/test_baselines.py",
     ("docs/checkpoints.md", ""): "tests/simulation/test_resuming.py, on a task that takes no time",
     ("docs/clusters.md", ""): "needs cards or machines; tests/sweeps/test_venues.py does the like",
     ("docs/index.md", "make run"): "every run of the tests begins with `make test`",

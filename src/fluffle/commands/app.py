@@ -13,6 +13,7 @@ from fluffle.base.errors import UserError
 from fluffle.commands import audit, broker, data, options, site, study
 from fluffle.commands.aggregator import aggregator
 from fluffle.commands.backup import backup
+from fluffle.commands.baselines import baselines
 from fluffle.commands.doctor import doctor
 from fluffle.commands.evaluator import evaluator
 from fluffle.commands.export import export
@@ -93,6 +94,7 @@ for command in (
     watch,
     report,
     results,
+    baselines,
     export,
     backup,
     rollback,

@@ -56,6 +56,7 @@ def results(
     if over_seeds or kind in ("latex", "markdown"):
         made.warn_of_unlike(rows)
     text_of = made.caption_of(rows, Run(rows[0]["run"]), over_seeds) if caption else ""
+    rows = made.with_baselines(rows)
     if over_seeds:
         rows = made.over_seeds(rows, made.settings_in(rows))
     if out is not None:

@@ -17,6 +17,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import opened
 from fluffle.base.durable import replace_file
 from fluffle.base.rows import Row
+from fluffle.results.baselines import baselines_of
 from fluffle.schemas import Plan, Tensors, UserError
 
 _log = logging.getLogger(__name__)
@@ -58,13 +59,21 @@ def save_client_results(folder: Path, code: Path | None, unasked: bool) -> None:
         _log.warning("The results of each client were not saved: %s", error)
 
 
+def has_results_by_client(folder: Path) -> bool:
+    """Returns whether the run has measured its model for simulated clients. Raises: UserError."""
+    return any(f"{TEST}version" in row for row in _stored(folder / CLIENTS).values())
+
+
 def with_results(ledger: LedgerReader, rows: Sequence[Row]) -> list[Row]:
-    """Returns the rows of ``client_rows`` with each client's name and test results."""
+    """Returns the rows of ``client_rows`` with each client's name, test results and baselines."""
     known = _stored(ledger.folder / CLIENTS)
     for site in sites(ledger):
         if site.evaluated_version is not None:
             metrics = site.metrics | ({"examples": site.held_out} if site.held_out else {})
             known[site.name] = _columns(metrics, site.evaluated_version)
+    if baselines := baselines_of(ledger):
+        for client in (row["client"] for row in rows):
+            known.setdefault(client, {}).update(baselines.columns_of(client))
     return [{"name": row["client"]} | known.get(row["client"], {}) | row for row in rows]
 
 

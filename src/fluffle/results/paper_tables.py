@@ -30,6 +30,8 @@ _log = logging.getLogger(__name__)
 NAME = "case"
 #: The column that says what the metrics describe, unless all describe the global model.
 MEASURED_ON = "measured_on"
+#: The column that tells a run's row from those of its baselines, if any run has baselines.
+TRAINED_AS = "trained_as"
 _OWN = "personal_accuracy"
 _HEADS = {
     NAME: "",
@@ -102,7 +104,7 @@ def chosen(rows: Sequence[Row], wanted: Sequence[str], settings: Sequence[str]) 
         # A method such as Ditto has two results. With kept weights, both columns are the same.
         if any(row.get(_OWN) not in (None, row.get("accuracy")) for row in rows):
             wanted.insert(1, _OWN)
-    identifying = [name for name in (NAME, CODE_HASH, DATA_HASH) if name in there]
+    identifying = [name for name in (NAME, CODE_HASH, DATA_HASH, TRAINED_AS) if name in there]
     first = [*(identifying if NAME in there else settings), *(["seed"] if "seed" in there else [])]
     if any(name in (*settings, "run", "seed") for name in wanted):
         first = []
@@ -199,11 +201,7 @@ def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColu
     values = [row.get(name) for row in rows]
     head = _head(name)
     if name == "reached":
-        texts = [
-            f"{row[name]} of {row['seeds']}" if "seeds" in row else "yes" if row[name] else "no"
-            for row in rows
-        ]
-        return _of_text(head, texts, True)
+        return _of_text(head, [*map(_reached, rows)], True)
     if any(isinstance(value, str | bool | list | dict) for value in values):
         return _of_text(head, ["–" if value is None else str(value) for value in values], False)
     spreads = [row.get(f"{name}_std") for row in rows]
@@ -220,6 +218,14 @@ def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColu
     if name.startswith("target_") and target is not None:
         under = f"to {target * 100:.4g} % {under}".strip()
     return PrintedColumn(head, under, cells, _best(rows, name, cells), True)
+
+
+def _reached(row: Row) -> str:
+    if "reached" not in row:  # a baseline
+        return "–"
+    if "seeds" in row:
+        return f"{row['reached']} of {row['seeds']}"
+    return "yes" if row["reached"] else "no"
 
 
 def _of_text(head: str, texts: Sequence[str], is_number: bool) -> PrintedColumn:
@@ -276,7 +282,7 @@ def _best(rows: Sequence[Row], name: str, cells: Sequence[Cell]) -> frozenset[in
 
 
 def _all_reached(rows: Sequence[Row]) -> bool:
-    return all(row.get("reached") == row.get("seeds", 1) for row in rows)
+    return all(row["reached"] == row.get("seeds", 1) for row in rows if "reached" in row)
 
 
 def _latex_cell(cell: Cell, is_best: bool) -> str:

@@ -142,7 +142,8 @@ class Run:
     def clients(self) -> pd.DataFrame:
         """A row for each client: its name, the global model's result on its test examples, such as
         ``test_accuracy``, its updates, dropouts, failures and traffic, and the metrics of its last
-        counted training, such as ``personal_accuracy``.
+        counted training, such as ``personal_accuracy``. After ``fl.baselines``, also
+        ``pooled_accuracy``, ``alone_accuracy`` and so on.
 
         Raises: UserError if pandas is not installed.
         """

@@ -116,21 +116,25 @@ def _in_groups_of(model: Tensors, weights: Tensors) -> Tensors:
 
 def check_began_with(run: RunContext) -> None:
     """Raises: UserError if the run in the folder began with other weights than ``--initial``."""
-    folder = run.folder
-    if run.initial is None or not recorded(folder):
-        return
-    with opened(folder) as ledger:
+    if not began_with(run):
+        raise UserError(
+            f"--initial: the run in {run.folder} began with other weights. Continue the run "
+            "without --initial, or choose another --out."
+        )
+
+
+def began_with(run: RunContext) -> bool:
+    """Returns False if the run in the folder began with other weights than ``run.initial``."""
+    if run.initial is None or not recorded(run.folder):
+        return True
+    with opened(run.folder) as ledger:
         began = ledger.hashes()[:1]
     if not began:
-        return
+        return True
     # A strategy may change version 0.
     strategy = make_strategy(run.experiment, run.code)
     state = strategy.init({k: a.copy() for k, a in run.initial.items()})
-    if began != [tensors_sha256(model_of(state))]:
-        raise UserError(
-            f"--initial: the run in {folder} began with other weights. Continue the run without "
-            "--initial, or choose another --out."
-        )
+    return began == [tensors_sha256(model_of(state))]
 
 
 def _from_framework(path: Path, experiment: Experiment, code: Path) -> Tensors:

@@ -109,7 +109,6 @@ def checked(
     from fluffle.aggregator.strategies.registry import make_strategy
     from fluffle.aggregator.strategies.stability import warn_if_unstable
     from fluffle.plugins.code_files import files_of
-    from fluffle.plugins.user_code import is_custom
     from fluffle.results.run_folders import check_folder
     from fluffle.runner.affordable import affordable
     from fluffle.runner.choose_engine import keeping_state, log_choice, resolved
@@ -152,18 +151,16 @@ def checked(
     if not is_chosen:
         placement = affordable(placement, experiment, code, run.clock)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
-    run = _described(replace(run, experiment=experiment, code=code, data=given_data()))
-    plan = Plan.of(experiment, "delta", code=code)
-    if engine_for(plan).may_use_tensorflow:
+    run = described(replace(run, experiment=experiment, code=code, data=given_data()))
+    engine = engine_for(Plan.of(experiment, "delta", code=code))
+    if engine.may_use_tensorflow:
         with as_python_warnings():
             run = replace(run, onednn=onednn.of_run())
-    if is_custom(experiment.task.name):
-        run = replace(run, trial=engine_for(plan).trial(plan))
     if initial is not None:
         if not isinstance(initial, Mapping):
             initial = initial_weights(initial, experiment, code)
         run = replace(run, initial=fitted(initial, experiment, code))
-        engine_for(plan).free_models()  # other processes may train
+        engine.free_models()  # other processes may train
         check_began_with(run)
     return run, placement
 
@@ -182,15 +179,21 @@ def expect_run_in(folder: Path | None) -> None:
         onednn.expect_new_run()
 
 
-def _described(run: RunContext) -> RunContext:
-    """Returns the run with the description of a user's data, and the layers of the user's model."""
+def described(run: RunContext) -> RunContext:
+    """Returns the run with the description of a user's data, the layers of the user's model, and
+    what the user's task does on a trial batch.
+    """
+    from fluffle.plugins.user_code import is_custom
     from fluffle.worker.engines.registry import engine_for
     from fluffle.worker.tasks.description import describe as describe_data
     from fluffle.worker.tasks.registry import TASKS, load_task, trying
 
     plan = Plan.of(run.experiment, "delta", code=run.code)
     task = load_task(plan)
-    if type(task) in TASKS.values():
-        return run
-    run = replace(run, description=trying(task, lambda: describe_data(task, run.description)))
-    return replace(run, architecture=engine_for(plan).architecture(plan))
+    if type(task) not in TASKS.values():
+        description = trying(task, lambda: describe_data(task, run.description))
+        architecture = engine_for(plan).architecture(plan)
+        run = replace(run, description=description, architecture=architecture)
+    if is_custom(plan.task.name):
+        run = replace(run, trial=engine_for(plan).trial(plan))
+    return run

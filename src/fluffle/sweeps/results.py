@@ -12,7 +12,7 @@ import logging
 import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,8 +27,9 @@ from fluffle.base.outputs import trying_to
 from fluffle.base.rows import Row, as_csv, columns, of_one_type
 from fluffle.config.differences import differences, not_defaults
 from fluffle.results import paper_tables
+from fluffle.results.baselines import FEDERATED, baselines_of
 from fluffle.results.heatmap import describe
-from fluffle.results.paper_tables import MEASURED_ON, NAME
+from fluffle.results.paper_tables import MEASURED_ON, NAME, TRAINED_AS
 from fluffle.results.report.names import check_names, names_of
 from fluffle.results.variants import CODE_HASH, DATA_HASH, variants_of
 from fluffle.schemas import Experiment, UserError
@@ -132,6 +133,29 @@ def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
         mark = {MEASURED_ON: run.measured_on} if is_marked else {}
         rows.append(row | variants[run.folder] | run.results | mark)
     return rows
+
+
+def with_baselines(rows: Sequence[Row], parent: Path = Path()) -> list[Row]:
+    """Returns the rows of runs, each followed by those of its baselines. Raises: UserError.
+
+    parent: the folder in which the paths of the column ``run`` begin.
+    """
+    of_runs = []
+    for row in rows:
+        with opened(parent / row["run"]) as ledger:
+            baselines = baselines_of(ledger)
+        of_runs.append(baselines.metrics() if baselines else {})
+    if not any(of_runs):
+        return list(rows)
+    table = []
+    for row, of_run in zip(rows, of_runs, strict=True):
+        settings = {name: row[name] for name in takewhile("seed".__ne__, row)}
+        shared = {name: row[name] for name in (*_NAMES, "stopped_at", MEASURED_ON) if name in row}
+        table.append(settings | {TRAINED_AS: FEDERATED} | row)
+        for kind, metrics in of_run.items():
+            names = {TRAINED_AS: kind, "seed": row["seed"]}
+            table.append(settings | names | shared | _beside_own_columns(metrics))
+    return table
 
 
 def results_of(places: Sequence[Path], target: float | None) -> list[RunResults]:

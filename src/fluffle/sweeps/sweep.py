@@ -115,8 +115,10 @@ class Sweep:
         return rows
 
     def table_rows(self, target: float | None = None) -> list[dict[str, Any]]:
-        """Returns a dict for each combination: means and standard deviations over the seeds."""
-        rows = self.rows(target)
+        """Returns a dict for each combination: means and standard deviations over the seeds.
+        Baselines have their own dicts.
+        """
+        rows = results.with_baselines(self.rows(target), self.folder)
         return results.over_seeds(rows, results.settings_in(rows))
 
     def table(self, target: float | None = None) -> pd.DataFrame:

@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.collections import PolyCollection
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
 
 from fluffle.aggregator.ledger.facts.history import TRAIN
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
+from fluffle.results.baselines import ALONE, FEDERATED, POOLED
 from fluffle.results.report import style
 from fluffle.results.report.costs import common_currency, target_of, worker_hours
 from fluffle.results.report.data import Floats, RunData
@@ -42,6 +44,8 @@ _BY_CLIENT = {
 _PANELS = 3
 #: With more series than this, bars at the markers show the spread, because bands would merge.
 _BANDS = 3
+#: The dashes of each baseline's line.
+_BASELINES = {POOLED: (0, (6, 2)), ALONE: (0, (1, 1.5))}
 
 
 def by_time(runs: Sequence[RunData]) -> tuple[X, str]:
@@ -141,6 +145,15 @@ class Band(NamedTuple):
     spread: Floats
 
 
+class Level(NamedTuple):
+    """A baseline's result, which is a horizontal line: a baseline has no time and no traffic."""
+
+    #: The place of the baseline's series.
+    series: int
+    kind: str
+    value: float
+
+
 def band(series: Series, x_of: X, name: str) -> Band:
     """Returns the curve of a metric, with its spread between the runs of a series."""
     curves = []
@@ -169,6 +182,17 @@ def ends(series: Series, x_of: X, name: str) -> tuple[Floats, Floats]:
             found.append((x_of(run)[version[-1]], y[-1]))
     x, y = np.array(found, float).reshape(-1, 2).T
     return x, y
+
+
+def levels(series: Sequence[Series], name: str) -> list[Level]:
+    """Returns the baselines that have this metric, as means over the seeds that have them."""
+    found = []
+    for index, one in enumerate(series):
+        for kind in _BASELINES:
+            each = [run.baselines.get(kind, {}) for run in one.runs]
+            if values := [metrics[name] for metrics in each if name in metrics]:
+                found.append(Level(index, kind, float(np.mean(values))))
+    return found
 
 
 def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Figure:
@@ -204,6 +228,9 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
                 high = (mean + spread) * by
                 axes.fill_between(x, low, high, color=style.colour(index), alpha=0.14, linewidth=0)
             drawn += [mean, mean + spread]
+        for index, kind, value in levels(series, name):
+            axes.axhline(value * by, color=style.colour(index), **_look_of(kind))
+            drawn.append(np.array([value]))
         axes.set_ylabel(_BY_CLIENT.get(name, metric_label(name)) + unit)
         axes.set_xlim(left=0)
         axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10]))
@@ -212,13 +239,22 @@ def _figure(runs: list[RunData], names: list[str], x_of: X, x_label: str) -> Fig
             _mark(axes, target)
         _scale(axes, name, np.concatenate(drawn))
     panels[-1].set_xlabel(x_label)
+    handles = style.samples(len(shown))
+    if kinds := [*dict.fromkeys(level.kind for name in names for level in levels(series, name))]:
+        shown = [*(shown or [FEDERATED]), *kinds]
+        handles = style.samples(len(series))
+        handles += [Line2D([], [], color=style.MUTED, **_look_of(kind)) for kind in kinds]
     if shown:
-        style.legend_above(figure, shown, style.samples(len(series)))
+        style.legend_above(figure, shown, handles)
     if are_groups(series):
         has_bands = any(isinstance(drawn, PolyCollection) for drawn in panels[0].collections)
         spreads = "bands" if has_bands else "bars"
         style.note_below(figure, f"Means over seeds; {spreads} show ± 1 standard deviation.")
     return figure
+
+
+def _look_of(baseline: str) -> dict[str, Any]:
+    return {"linestyle": _BASELINES[baseline], "linewidth": 1.0}
 
 
 def _unit(name: str) -> str:

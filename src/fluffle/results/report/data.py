@@ -26,6 +26,7 @@ from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import facts, measured_on, opened, updates
 from fluffle.base.rows import columns
 from fluffle.monitor.decline import decline_warning
+from fluffle.results.baselines import baselines_of
 from fluffle.results.export import CONFUSION
 from fluffle.results.report.names import names_of
 from fluffle.results.variants import variants_of
@@ -181,6 +182,8 @@ class RunData:
     variant: str = ""
     #: What the metrics describe, such as the clients' own models.
     measured_on: str = OF_GLOBAL
+    #: The metrics of each kind of baseline; empty if the run has none.
+    baselines: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
     @property
     def clock(self) -> str:
@@ -214,6 +217,7 @@ def read_run(folder: Path, label: str) -> RunData:
         if now.version < 0:
             raise UserError(f"{folder} has nothing to report yet: the run has no version")
         spent = _epsilons(ledger)
+        baselines = baselines_of(ledger)
         return RunData(
             folder=folder,
             label=label,
@@ -236,6 +240,7 @@ def read_run(folder: Path, label: str) -> RunData:
             turns=_turns(folder / "events.jsonl", now.elapsed_s),
             warning=decline_warning(decline_of(ledger), folder),
             sites=now.sites,
+            baselines=baselines.metrics() if baselines else {},
             measured_on=measured_on(ledger, now),
             site_results={s.name: ledger.site_results(s.name, now.version) for s in now.sites},
         )

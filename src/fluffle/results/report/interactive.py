@@ -19,6 +19,7 @@ from bokeh.resources import Resources
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
+from fluffle.results.baselines import ALONE, POOLED
 from fluffle.results.report.costs import target_of
 from fluffle.results.report.curves import (
     ACCURACIES,
@@ -27,6 +28,7 @@ from fluffle.results.report.curves import (
     band,
     curves_in,
     ends,
+    levels,
     marked_labels,
     metric_label,
 )
@@ -45,6 +47,7 @@ _ROW = 24
 _METRICS = 3
 _BY = ("time", "updates", "bytes")
 _DASHES = dict(zip(LINES, ("solid", "dashed", "dashdot", "dotted"), strict=True))
+_OF_BASELINES = {POOLED: "dashed", ALONE: "dotted"}
 
 
 def write_interactive(runs: Sequence[RunData], title: str, out: Path) -> Path | None:
@@ -152,6 +155,10 @@ def _plot(
     if any(len(s.runs) > 1 for s in series):
         seen.append(("± over seeds", "@sd{0.0000}"))
     plot.add_tools(HoverTool(renderers=points_of_all, tooltips=seen))
+    for index, kind, value in levels(series, name):
+        level = plot.hspan(y=[value], line_color=colour(index), line_dash=_OF_BASELINES[kind])
+        drawn[index].append(level)
+        plot.add_tools(HoverTool(renderers=[level], tooltips=[(kind, "@y{0.0000}")], visible=False))
     target = target_of(list(runs))
     if name in ACCURACIES and target is not None:
         plot.hspan(y=[target], line_color=INK, line_dash="dotted", line_width=1)

@@ -1,0 +1,98 @@
+"""The results of a run's two baselines, which the run's folder keeps in ``baselines.json``."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from statistics import fmean
+
+from pydantic import BaseModel, Field, ValidationError
+
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.base.durable import replace_file
+from fluffle.base.invocation import to_paste
+from fluffle.base.outputs import trying_to
+from fluffle.base.rows import Row
+from fluffle.schemas import UserError
+from fluffle.schemas.messages import VALIDATION
+
+_log = logging.getLogger(__name__)
+
+BASELINES = "baselines.json"
+#: How a model was trained, in the words of tables and figures.
+FEDERATED = "federated"
+POOLED = "pooled"
+ALONE = "alone"
+
+Metrics = dict[str, float]
+
+
+class Baseline(BaseModel):
+    """The results of one model that was trained without the federation."""
+
+    turns: int
+    #: On the run's test and validation examples.
+    metrics: Metrics
+    #: For each client: on the examples of its ``test_…`` columns. None if the run has none.
+    by_client: dict[str, Metrics] | None
+
+    def of_client(self, client: str) -> Metrics:
+        """Returns the test metrics that can be compared with the run's results for a client."""
+        found = self.metrics if self.by_client is None else self.by_client.get(client, {})
+        return {
+            name: value
+            for name, value in found.items()
+            if name != "examples" and not name.startswith(VALIDATION)
+        }
+
+
+class Baselines(BaseModel):
+    """The baselines of one run."""
+
+    #: The hash of the version whose amount of work the baselines have.
+    weights_sha256: str
+    #: None if the task's examples cannot be pooled.
+    pooled: Baseline | None
+    #: By the client that has trained.
+    alone: dict[str, Baseline] = Field(min_length=1)
+
+    def metrics(self) -> dict[str, Metrics]:
+        """Returns the metrics of each kind of baseline. Those of "alone" are the means of the
+        metrics that all of its clients have.
+        """
+        each = [one.metrics for one in self.alone.values()]
+        names = [name for name in each[0] if all(name in one for one in each)]
+        means = {name: fmean(one[name] for one in each) for name in names}
+        return ({POOLED: self.pooled.metrics} if self.pooled else {}) | {ALONE: means}
+
+    def columns_of(self, client: str) -> Row:
+        """Returns a client's columns in ``Run.clients``."""
+        return {
+            f"{kind}_{name}": value
+            for kind, baseline in ((POOLED, self.pooled), (ALONE, self.alone.get(client)))
+            if baseline is not None
+            for name, value in baseline.of_client(client).items()
+        }
+
+    def write(self, folder: Path) -> None:
+        """Raises: UserError."""
+        with trying_to(f"write {folder / BASELINES}"):
+            replace_file(folder / BASELINES, self.model_dump_json() + "\n", durable=False)
+
+
+def baselines_of(ledger: LedgerReader) -> Baselines | None:
+    """Returns a run's baselines; None if it has none for its last version. Raises: UserError."""
+    path = ledger.folder / BASELINES
+    try:
+        found = Baselines.model_validate_json(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, ValidationError):
+        raise UserError(f"{path} is damaged. Remove the file.") from None
+    if [found.weights_sha256] == ledger.hashes()[-1:]:
+        return found
+    _log.warning(
+        "The baselines are left out, because the run has continued since. To train them again: %s",
+        to_paste("baselines", ledger.folder),
+    )
+    return None

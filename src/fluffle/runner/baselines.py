@@ -1,0 +1,190 @@
+"""Trains the two baselines of a finished run: all data in one place, and each client alone.
+
+Both use the run's trainer and its first weights, in this process and without a coordinator.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from fluffle.aggregator.ledger.facts.client_rows import client_rows
+from fluffle.aggregator.ledger.provenance import change_of
+from fluffle.aggregator.ledger.view import Facts, began_with_given_weights, facts, opened, recorded
+from fluffle.aggregator.run_context import RunContext
+from fluffle.base.rows import Row
+from fluffle.results.baselines import ALONE, FEDERATED, POOLED, Baseline, Baselines, Metrics
+from fluffle.results.client_results import has_results_by_client
+from fluffle.results.model import Places, last_stage, plan_of_run
+from fluffle.results.paper_tables import TRAINED_AS
+from fluffle.runner.initial_weights import began_with, fitted, initial_weights
+from fluffle.runner.launch import described, expect_run_in
+from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.worker.engines.dry_run import check
+from fluffle.worker.engines.registry import make_trainer
+from fluffle.worker.engines.runtime import configure
+from fluffle.worker.services.answers import defined, numbers
+from fluffle.worker.tasks.pooling import CannotPool, pooled
+from fluffle.worker.tasks.registry import data_at, load_task, prepare, trying
+from fluffle.worker.training.alone import plan_alone, train_alone
+from fluffle.worker.training.interface import Job, Scope, TrainingResult
+from fluffle.worker.training.model_trainer import ModelTrainer
+
+_log = logging.getLogger(__name__)
+
+#: This part of the seed makes the sample of clients independent of the run's other random numbers.
+_STREAM = 0x616C
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """What the user has chosen, as in ``fl.baselines``."""
+
+    clients: int
+    turns: int | None
+    initial: Path | Tensors | None
+    data: Path | None
+
+    def __post_init__(self) -> None:
+        counts = {"clients": self.clients, "turns": 1 if self.turns is None else self.turns}
+        for name, count in counts.items():
+            if not isinstance(count, int) or count < 1:
+                raise UserError(f"{name} must be a whole number of 1 or more, not {count!r}")
+        if self.data is not None and not self.data.exists():
+            raise UserError(f"there is no data at {self.data}")
+
+
+def check_has_baselines(folder: Path, wanted: Wanted) -> None:
+    """Raises: UserError if the run in this folder cannot get baselines."""
+    with opened(folder) as ledger:
+        run = facts(ledger)
+        needs_initial = began_with_given_weights(ledger)
+    experiment = run.experiment
+    if experiment.residents:
+        why = "sites have trained it, and their data are not here"
+    elif experiment.task.name == "flower":
+        why = "a Flower app's own code has trained it"
+    elif experiment.keeps_weights:
+        why = "with weights.keep, its results describe the clients' own models"
+    elif run.status != "finished":
+        why = f"its status is {run.status}. Finish the run first"
+    elif not run.counted:
+        why = "it has counted no update"
+    elif needs_initial and wanted.initial is None:
+        why = "it began with given weights. Name them again with --initial, or initial= in Python"
+    else:
+        return
+    raise UserError(f"The run in {folder} gets no baselines, because {why}.")
+
+
+def train_baselines(folder: Path, wanted: Wanted) -> list[Row]:
+    """Train and store a run's baselines. Returns a row with the metrics of the run, and one for
+    each baseline. Raises: UserError.
+    """
+    with opened(folder) as ledger:
+        run = facts(ledger)
+        last_sha256 = ledger.hashes()[-1]
+        trained = [row["client"] for row in client_rows(ledger) if row["updates"]]
+    expect_run_in(folder)
+    configure(1, run.experiment.training.engine)  # before code that may import the engine
+    with plan_of_run(folder, Places(data=wanted.data)) as plan, data_at(plan.data):
+        assert plan.code is not None
+        context = RunContext(run.experiment, folder, code=plan.code)
+        prepare(plan.task.name, lambda *progress: None, plan.code)
+        _check_unchanged(context)
+        start = _given_start(context, wanted.initial)
+        trainings = _Trainings(plan, start, run.version, has_results_by_client(folder))
+        alone = {
+            client: trainings.alone(client, wanted.turns or run.version)
+            for client in _sample(trained, wanted.clients, plan.seed)
+        }
+        of_all = trainings.pooled(wanted.turns or _pooled_turns(run))
+    made = Baselines(weights_sha256=last_sha256, pooled=of_all, alone=alone)
+    made.write(folder)
+    kinds = {FEDERATED: run.of_model} | made.metrics()
+    return [{"run": str(folder), TRAINED_AS: kind} | metrics for kind, metrics in kinds.items()]
+
+
+def _pooled_turns(run: Facts) -> int:
+    """Returns the turns in which one client with all examples does the work of all updates."""
+    if run.experiment.training.steps:  # a turn is equally long with any number of examples
+        return run.counted
+    return math.ceil(run.counted / run.experiment.task.clients)
+
+
+def _sample(clients: list[str], most: int, seed: int) -> list[str]:
+    order = np.random.default_rng([seed, _STREAM]).permutation(len(clients))
+    return [clients[place] for place in sorted(order[:most])]
+
+
+def _check_unchanged(run: RunContext) -> None:
+    """Raises: UserError if the baselines would get another task or other data than the run."""
+    check(run.experiment, run.code)  # reads the data, and only what was read is described
+    run = described(replace(run, description=last_stage(run.folder).data))
+    if change := change_of(run, recorded(run.folder)):
+        raise UserError(f"{change}, because baselines need the run's task and data.")
+
+
+def _given_start(run: RunContext, initial: Path | Tensors | None) -> Tensors | None:
+    """Returns the weights that the user has given. Raises: UserError."""
+    if initial is None:
+        return None
+    if not isinstance(initial, Mapping):
+        initial = initial_weights(initial, run.experiment, run.code)
+    weights = fitted(initial, run.experiment, run.code)
+    if not began_with(replace(run, initial=weights)):
+        raise UserError(f"--initial: the run in {run.folder} began with other weights.")
+    return weights
+
+
+class _Trainings:
+    """Trains and measures the baselines of one run."""
+
+    def __init__(self, plan: Plan, start: Tensors | None, versions: int, by_client: bool) -> None:
+        """by_client: whether the run has measured its model for each client."""
+        evaluation = plan.evaluation.model_copy(update={"by_client": None})
+        plan = plan_alone(plan).model_copy(update={"evaluation": evaluation})
+        self._task = load_task(plan)
+        self._trainer = make_trainer(plan)
+        self._start = start or self._trainer.initial()
+        self._versions = versions
+        self._by_client = by_client
+
+    def alone(self, client: str, turns: int) -> Baseline:
+        """Returns the baseline of one client. Raises: UserError."""
+        _log.info(f"{ALONE}: client {client} trains {turns:,} turns")
+        return self._measured(self._trained(client, turns), turns, [client])
+
+    def pooled(self, turns: int) -> Baseline | None:
+        """Returns the baseline of all clients; None if there is none. Raises: UserError."""
+        _log.info(f"{POOLED}: the examples of all clients train {turns:,} turns")
+        try:
+            with pooled(self._task):
+                result = self._trained("0", turns)
+        except CannotPool as why:
+            _log.warning(f"The pooled baseline is left out, because {why}.")
+            return None
+        return self._measured(result, turns, [*map(str, range(self._task.clients))])
+
+    def _trained(self, client: str, turns: int) -> TrainingResult:
+        arguments = self._trainer, self._start, Job(client, 0), turns, self._versions
+        return trying(self._task, lambda: train_alone(*arguments))
+
+    def _measured(self, result: TrainingResult, turns: int, clients: list[str]) -> Baseline:
+        trainer = self._trainer
+        scope = Scope(self._versions, state=result.state)
+        metrics = _finite(trying(self._task, lambda: trainer.evaluate(result.tensors, scope))[0])
+        by_client = None
+        if self._by_client and isinstance(trainer, ModelTrainer):
+            each = trying(self._task, lambda: trainer.evaluate_clients(result.tensors))
+            by_client = {one: _finite(each[int(one)]) for one in clients if int(one) in each}
+        return Baseline(turns=turns, metrics=metrics, by_client=by_client)
+
+
+def _finite(metrics: Metrics) -> Metrics:
+    return defined(numbers(metrics))
