@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 import numpy as np
 from pydantic import Field, FiniteFloat, SkipValidation
 
+from fluffle.schemas.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.errors import DecodeError
 from fluffle.schemas.facts import HEADER, Origin, UpdateFacts, from_json, to_json
 from fluffle.schemas.fields import (
@@ -243,6 +244,19 @@ class Evaluation(Message):
     #: Whether the loss is not finite. If the loss is not finite, no training can continue from this
     #: version.
     diverged: Literal[True] | None = None
+    #: A site's scores, if its policy shares them. They travel in a header, which earlier releases
+    #: ignore.
+    auc_bins: AucBins | None = None
+
+    def headers(self) -> dict[str, int | str]:
+        """See ``Message``. One header has a site's bins."""
+        bins = {AUC_BINS: self.auc_bins.model_dump_json()} if self.auc_bins else {}
+        return {**super().headers(), **bins}
+
+    def with_headers(self, headers: Mapping[str, int | str]) -> Self:
+        """Returns this evaluation with the bins in these headers."""
+        bins = AucBins.from_json(headers.get(AUC_BINS))
+        return self.model_copy(update={AUC_BINS: bins}) if bins else self
 
     @property
     def message_id(self) -> str:

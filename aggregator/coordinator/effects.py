@@ -17,6 +17,7 @@ from fluffle.schemas import (
     GlobalModel,
     UnmaskRequest,
 )
+from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.facts import UpdateFacts
 
 _FACTS = tuple(UpdateFacts.model_fields)
@@ -248,3 +249,5 @@ class Checkpoint:
     yardstick: str = ""
     #: For each site that shares metrics: its newest metrics, by version.
     site_results: dict[str, dict[int, dict[str, float]]] = field(default_factory=dict)
+    #: The bins that came with these metrics, by site and version.
+    site_bins: dict[tuple[str, int], AucBins] = field(default_factory=dict)

@@ -5,17 +5,20 @@ rise whenever a difficult site is late. So a version gets its mean when all site
 and every site that has ever shared is in the mean, with its newest result up to this version. A
 site that is more than ``LAG`` versions behind is not waited for. All sites have the same weight.
 
-The mean of the sites' AUCs is not the AUC of all their examples, so it gets another name.
+The mean of the sites' AUCs is not the AUC of all their examples, so it gets another name. The
+AUC of all examples is there only if every site in the mean has sent bins of its scores.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from statistics import fmean
 
 from fluffle.aggregator.coordinator.effects import Checkpoint
 from fluffle.schemas import Evaluation, RunStamp
+from fluffle.schemas.auc_bins import pooled_auc
 from fluffle.schemas.criterion import NAMED, SITE_MEAN
 from fluffle.schemas.fields import MAX_METRICS
 from fluffle.schemas.messages import VALIDATION
@@ -25,6 +28,8 @@ from fluffle.schemas.site_metrics import mean_of
 LAG = 8
 #: How many results of each site a mean can need.
 REMEMBERED = LAG + 2
+#: Changes the yardstick, since the AUC of all examples cannot be compared with a mean of AUCs.
+_WITH_AUC = "+auc"
 
 
 class SiteMeans:
@@ -34,6 +39,7 @@ class SiteMeans:
         self._sites = sites
         #: For each site that shares metrics: its newest metrics, by version.
         self._results = checkpoint.site_results
+        self._bins = checkpoint.site_bins
         #: The newest version that needs no mean any more.
         self._averaged = max((version for version, _ in checkpoint.evaluations), default=-1)
 
@@ -41,7 +47,10 @@ class SiteMeans:
         """Remember a site's result."""
         results = self._results.setdefault(site, {})
         results[evaluation.version] = evaluation.metrics
+        if evaluation.auc_bins is not None:
+            self._bins[site, evaluation.version] = evaluation.auc_bins
         if len(results) > REMEMBERED:
+            self._bins.pop((site, min(results)), None)
             del results[min(results)]
 
     def have_measured(self, version: int) -> bool:
@@ -73,7 +82,15 @@ class SiteMeans:
         means = mean([self._results[site][own] for site, own in usable.items()])
         metrics = {_name_of_mean(name): value for name, value in means.items()}
         worker = mean_of(usable)
+        if (auc := self._auc_of_all(usable)) is not None:
+            metrics = dict(islice(({"auc": auc} | metrics).items(), MAX_METRICS))
+            worker = mean_of([*usable, _WITH_AUC])
         return Evaluation(run=run, version=version, worker=worker, metrics=metrics, examples=0)
+
+    def _auc_of_all(self, versions: Mapping[str, int]) -> float | None:
+        """Returns None unless each of these sites has sent bins for its version."""
+        bins = [self._bins[result] for result in versions.items() if result in self._bins]
+        return pooled_auc(bins) if len(bins) == len(versions) else None
 
     def _reached_by_all(self, newest: int, trained: Mapping[str, int]) -> int:
         reached = [

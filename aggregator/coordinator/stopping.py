@@ -68,6 +68,8 @@ class Stopping:
             return f"{prefix}accuracy {accuracy:.4f} was reached"
         criterion = criterion_of(self._table.best_by, decisive(metrics))
         value = criterion.value_in(decisive(metrics))
+        if is_mean(self.yardstick) and criterion.name == "auc" and "auc" in metrics:
+            prefix = "all sites' "  # it comes from their bins, and is no mean
         wanted = self._table.target_value
         if value is not None and wanted is not None and criterion.score(value - wanted) >= 0:
             return f"{prefix}{criterion.name} {value:.4g} was reached"

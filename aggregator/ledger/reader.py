@@ -21,6 +21,7 @@ from fluffle.aggregator.ledger.folds import buffered_folds, optional_facts, vers
 from fluffle.aggregator.ledger.schema import SCHEMA, migrate, schema_of
 from fluffle.aggregator.ledger.site_results import (
     SiteResult,
+    bins_of,
     first_comparable,
     has_results,
     newest_yardstick,
@@ -274,6 +275,7 @@ class LedgerReader:
             for site in (self.experiment.residents if self.has_site_results() else ())
             if (results := self.site_results(site, checkpoint.version, REMEMBERED))
         }
+        checkpoint.site_bins = bins_of(self._db, checkpoint.site_results)
         failed = self.query("SELECT DISTINCT client FROM failures WHERE client GLOB '*[^0-9]*'")
         checkpoint.failed_sites = [site for (site,) in failed if site not in checkpoint.residents]
         # In a site's update, ``turn`` is the attempt + 1. Ignore very large numbers: a site may

@@ -1,22 +1,28 @@
 """Reads and writes the metrics that sites share about their held-out examples.
 
-The table ``site_results`` is created with its first row, and is not a part of the ledger's format,
-so that earlier releases can still read and continue the run. Means over sites are rows of the table
-``evaluations``, as long as no evaluator measures the run.
+The tables ``site_results`` and ``site_bins`` are created with their first rows, and are not a part
+of the ledger's format, so that earlier releases can still read and continue the run. Means over
+sites are rows of the table ``evaluations``, as long as no evaluator measures the run.
 """
 
 from __future__ import annotations
 
 import json
 import sqlite3
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from fluffle.schemas import Evaluation
+from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.site_metrics import MEAN, is_mean, yardstick_of
 
 _TABLE = (
     "CREATE TABLE IF NOT EXISTS site_results (site TEXT NOT NULL, version INTEGER NOT NULL,"
     " metrics TEXT NOT NULL, examples INTEGER NOT NULL, PRIMARY KEY (site, version))"
+)
+_BINS = (
+    "CREATE TABLE IF NOT EXISTS site_bins (site TEXT NOT NULL, version INTEGER NOT NULL,"
+    " bins TEXT NOT NULL, PRIMARY KEY (site, version))"
 )
 
 
@@ -36,6 +42,28 @@ def insert_result(db: sqlite3.Connection, site: str, evaluation: Evaluation) -> 
         "INSERT OR REPLACE INTO site_results VALUES (?, ?, ?, ?)",
         (site, evaluation.version, json.dumps(evaluation.metrics), evaluation.examples),
     )
+    if evaluation.auc_bins is not None:
+        db.execute(_BINS)
+        db.execute(
+            "INSERT OR REPLACE INTO site_bins VALUES (?, ?, ?)",
+            (site, evaluation.version, evaluation.auc_bins.model_dump_json()),
+        )
+
+
+def bins_of(
+    db: sqlite3.Connection, results: Mapping[str, Iterable[int]]
+) -> dict[tuple[str, int], AucBins]:
+    """Returns the bins that came with these versions of each site, by site and version."""
+    if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'site_bins'").fetchone():
+        return {}
+    select = "SELECT bins FROM site_bins WHERE site = ? AND version = ?"
+    return {
+        (site, version): bins
+        for site, versions in results.items()
+        for version in versions
+        for (text,) in db.execute(select, (site, version)).fetchall()
+        if (bins := AucBins.from_json(text))
+    }
 
 
 def has_results(db: sqlite3.Connection) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate, Evaluation, Tensors
+from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.messages import resident_update_id
 from tests.aggregator.scripted import MODEL, Federation, noise
 
@@ -67,6 +69,14 @@ class SiteFederation(Federation):
         """The site sends its metrics of a version, by default of the newest one."""
         measured = self.coordinator.version if version is None else version
         self.send_evaluation(f"site:{site}", measured, **metrics)
+
+    def share_bins(self, site: str, bins: AucBins | None, auc: float) -> None:
+        """The site sends its AUC of the newest version, as bytes and headers like RabbitMQ."""
+        about = {"run": self.coordinator.run, "version": self.coordinator.version}
+        result = {"metrics": {"auc": auc}, "examples": 100, "auc_bins": bins}
+        sent = Envelope.of(Evaluation(worker=f"site:{site}", **about, **result))
+        self.worker.submit(replace(sent, content=sent.body))
+        self.settle()
 
     def send_evaluation(self, worker: str, version: int, **metrics: float) -> None:
         run = self.coordinator.run

@@ -17,6 +17,7 @@ from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
 from fluffle.results.run import Run
 from fluffle.schemas import Evaluation
+from fluffle.schemas.auc_bins import AucBins
 from tests.aggregator.scripted_sites import SiteFederation
 
 
@@ -72,6 +73,28 @@ def test_a_mean_of_aucs_is_not_called_the_auc_and_can_decide(tmp_path: Path) -> 
     loaded = Run(run.folder)
     assert loaded.summary["measured_on"] == "mean of sites"
     assert loaded.clients.loc[["a", "b"], "test_auc"].tolist() == pytest.approx([0.8, 0.6])
+
+
+def test_bins_of_all_sites_give_the_auc_of_all_patients_also_after_a_restart(
+    tmp_path: Path,
+) -> None:
+    # Given two sites that each rank perfectly, while b's healthy patients are above a's ill ones
+    run = sites(tmp_path, experiment={"best_by": "auc"})
+    a = AucBins(yes=((10, 1.0, 0.0),), no=((10, 0.0, 0.0),))
+    b = AucBins(yes=((10, 3.0, 0.0),), no=((10, 2.0, 0.0),))
+    # When only one has bins, then there is only a mean
+    run.share_bins("a", a, auc=1.0)
+    run.share_bins("b", None, auc=1.0)
+    assert now(run).metrics == {"site_mean_auc": 1.0}
+    # When both have bins
+    run.train("a")
+    run.share_bins("a", a, auc=1.0)
+    run.die()
+    run.start()
+    run.share_bins("b", b, auc=1.0)
+    # Then three of four pairs are in order, and the earlier mean is not the better result
+    assert now(run).metrics == {"auc": 0.75, "site_mean_auc": 1.0}
+    assert best(run) == 1
 
 
 def test_a_mean_waits_for_the_slow_site_and_its_version_still_has_weights(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from fluffle.worker.aliases import Leaf, Nested
 from fluffle.worker.metrics.kinds import OverAll, is_stateful, takes_targets_first
 from fluffle.worker.metrics.named import NamedMetrics
 from fluffle.worker.metrics.predictions import Predictions
+from fluffle.worker.metrics.scores import Scores
 
 _REMEDY = "Remove it, or compute it in a function of your own, with fl.over_all."
 
@@ -54,6 +55,7 @@ class Tally:
         self._framework = framework
         self._names = {name: one for name, one in metrics.items() if isinstance(one, str)}
         self._named = NamedMetrics(set(self._names.values()))
+        self._scores = [one for one in metrics.values() if isinstance(one, Scores)]
         self._keeps = any(isinstance(one, OverAll) for one in metrics.values())
         self._kept: list[tuple[Nested, Nested]] = []
         self._sizes: list[int] = []
@@ -76,7 +78,7 @@ class Tally:
     @property
     def needs_targets(self) -> bool:
         """Whether there is a named metric. The user's own may read only the outputs."""
-        return bool(self._names)
+        return bool(self._names or self._scores)
 
     def add(
         self,
@@ -94,6 +96,8 @@ class Tally:
         self._sizes.append(size)
         if self._keeps:
             self._kept.append((self._on_host(outputs), self._on_host(y)))
+        for scores in self._scores:
+            scores.add(predictions())
         if self._names:
             try:
                 self._named.add(predictions())
@@ -120,6 +124,8 @@ class Tally:
     def _value(self, name: str, metric: Any) -> Any:
         if isinstance(metric, str):
             return self._named.value(metric)
+        if isinstance(metric, Scores):
+            return {}
         if name in self._objects:
             return self._objects[name].metric.compute()
         # Each function gets new arrays, which it may change.

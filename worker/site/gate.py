@@ -56,12 +56,14 @@ from fluffle.schemas import (
     Plan,
     UserError,
 )
+from fluffle.schemas.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.facts import HEADER
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.site_metrics import site_of
 from fluffle.schemas.tables.steps import Clip
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
+from fluffle.worker.site.held_out import warn_of_no_bins
 from fluffle.worker.site.policy import OpenPolicy, SitePolicy
 from fluffle.worker.site.policy_file import PolicyFile
 from fluffle.worker.site.task_choice import Choice
@@ -440,7 +442,14 @@ class Gate:
             raise _Withheld(f"may_leave of [evaluation] names none of the task's metrics: {names}")
         if not (metrics := self._bounded(metrics)):
             raise _Withheld("[numbers] lets none of the task's metrics leave")
-        return evaluation.model_copy(update={"metrics": metrics})
+        bins = self._judge_bins(evaluation.auc_bins) if evaluation.auc_bins else None
+        return evaluation.model_copy(update={"metrics": metrics, AUC_BINS: bins})
+
+    def _judge_bins(self, bins: AucBins) -> AucBins | None:
+        if why := self._policy.objection_to_bins(bins):
+            warn_of_no_bins(why)
+            return None
+        return bins.rounded(self._policy.numbers.rounded)
 
     def _too_long(self, update: ClientUpdate, plan: Plan) -> str:
         """Returns an objection if the L2 norm of the update is above the policy's ``clip_norm``.
@@ -584,7 +593,7 @@ def _about(envelope: Envelope) -> dict[str, object]:
     except DecodeError:
         return {"type": "unreadable", **about}
     headers = message.headers()
-    names = ("run_id", "version", "base_version", HEADER)
+    names = ("run_id", "version", "base_version", HEADER, AUC_BINS)
     shown: dict[str, object] = {name: headers[name] for name in names if name in headers}
     if isinstance(message, Evaluation | ClientUpdate):
         shown["content"] = {"metrics": message.metrics, "examples": message.examples}

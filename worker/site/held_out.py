@@ -7,11 +7,14 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from fluffle.broker import Envelope
-from fluffle.schemas import Evaluation, GlobalModel
+from fluffle.schemas import Evaluation, GlobalModel, Tensors, UserError
+from fluffle.schemas.auc_bins import AUC_BINS, AucBins
+from fluffle.schemas.fields import MAX_METRIC
 from fluffle.schemas.site_metrics import ONE_SITE, TAKES_SITE_METRICS
 from fluffle.worker.services.evaluations import evaluation_of
 from fluffle.worker.site.contribution import shown
 from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.training.interface import LocalTrainer, Scope, ScoringTrainer
 
 _log = logging.getLogger(__name__)
 
@@ -25,11 +28,40 @@ class HeldOut(NamedTuple):
     metrics: Mapping[str, float]
     #: 0 if the task does not say how many examples it has measured.
     examples: int
+    #: None unless the policy shares them.
+    auc_bins: AucBins | None = None
 
     def __str__(self) -> str:
         values = ", ".join(f"{name} {shown(name, value)}" for name, value in self.metrics.items())
         count = f"{self.examples:,}" if self.examples else "the"
         return f"on {count} held-out examples: {values or 'no metrics'}"
+
+
+def measure(trainer: LocalTrainer, weights: Tensors, scope: Scope, policy: SitePolicy) -> HeldOut:
+    """Measure a version on the held-out examples. Raises: the errors of the trainer."""
+    measured = HeldOut(*trainer.evaluate(weights, scope))
+    least = policy.evaluation.min_per_auc_bin if policy.evaluation else None
+    if least is None:
+        return measured
+    assert isinstance(trainer, ScoringTrainer), "a site trains in its own process"
+    try:
+        if "auc" not in measured.metrics:
+            raise UserError("the task has no metric auc")
+        scores, truth = trainer.scores(weights, scope)
+        if not (abs(scores) < MAX_METRIC / 2).all():
+            raise UserError("some scores are not numbers, or are far too large")
+    except UserError as error:  # the site still trains, and shares its metrics
+        warn_of_no_bins(str(error))
+        return measured
+    return measured._replace(auc_bins=AucBins.of(scores, truth, least))
+
+
+def warn_of_no_bins(why: str) -> None:
+    """Log why a run gets no AUC of all sites' examples."""
+    _log.warning(
+        f"no bins for the AUC of all sites are shared: {why}",
+        extra={"kind": "no bins", "every_s": _SAID_EVERY_S},
+    )
 
 
 def to_share(
@@ -52,4 +84,4 @@ def to_share(
             f"the metrics of held-out examples are not shared: {why}",
             extra={"kind": "not shared", "every_s": _SAID_EVERY_S},
         )
-    return None if why else evaluation
+    return None if why else evaluation.model_copy(update={AUC_BINS: measured.auc_bins})

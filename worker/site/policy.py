@@ -22,8 +22,9 @@ file.
     may_leave = ["loss"]      # a training's metrics. Default: all, or none with [privacy]
 
     [evaluation]              # share how good each version is on the held-out examples
-    may_leave = ["accuracy", "loss"]
+    may_leave = ["accuracy", "loss", "auc"]
     min_examples = 10
+    min_per_auc_bin = 10      # also share bins of scores, for the AUC of all sites' examples
 
     [statistics]              # answer fluffle statistics
     may_leave = ["*"]         # names of columns, and "classes"
@@ -88,6 +89,7 @@ from pydantic import (
 
 from fluffle.base.toml_file import read_toml
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.fields import MAX_METRIC, MAX_METRICS
 from fluffle.schemas.table import NonNegative, Positive, Table
 from fluffle.schemas.tables.secure import PublicKey
@@ -148,6 +150,8 @@ class SharedEvaluation(Leaving):
 
     #: With fewer held-out examples, nothing is sent.
     min_examples: NonNegativeInt = 10
+    #: The fewest examples in a bin of scores. None: no bins are sent.
+    min_per_auc_bin: NonNegativeInt | None = None
 
 
 class SharedStatistics(Leaving):
@@ -172,9 +176,10 @@ class Numbers(Table):
     def bounded(self, metrics: Mapping[str, float]) -> dict[str, float]:
         """Returns the metrics that may be sent, as they are sent."""
         first = list(metrics.items())[: self.per_message]
-        return {name: self._rounded(value) for name, value in first if abs(value) <= self.largest}
+        return {name: self.rounded(value) for name, value in first if abs(value) <= self.largest}
 
-    def _rounded(self, value: float) -> float:
+    def rounded(self, value: float) -> float:
+        """Returns a number as it is sent."""
         return 0.0 if abs(value) < _SMALLEST else float(f"{value:.{self.digits}g}")
 
 
@@ -339,6 +344,22 @@ class SitePolicy(Table):
             f"the policy shares metrics only of {self.evaluation.min_examples} or more held-out "
             f"examples (min_examples), and the task {found}"
         )
+
+    def objection_to_bins(self, bins: AucBins) -> str:
+        """Returns the reason why these bins of held-out scores must not be sent, or ""."""
+        allowed = self.evaluation
+        if allowed is None or allowed.min_per_auc_bin is None:
+            return "the policy's [evaluation] has no min_per_auc_bin"
+        if not allowed.allows("auc"):
+            return "may_leave of [evaluation] does not name auc"
+        if bins.smallest < allowed.min_per_auc_bin:
+            return (
+                f"one outcome has only {bins.smallest} held-out examples, but min_per_auc_bin of "
+                f"[evaluation] is {allowed.min_per_auc_bin}"
+            )
+        if bins.largest_number > self.numbers.largest:
+            return "the scores are beyond largest of [numbers]"
+        return ""
 
     def cost_of(self, plan: Plan) -> float:
         """Returns how much privacy one update with this plan costs (rho), or 0 if the policy has

@@ -68,7 +68,7 @@ from fluffle.worker.services.simulated import describes_devices
 from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
 from fluffle.worker.site.contribution import Contribution, shown
 from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.held_out import HeldOut, to_share
+from fluffle.worker.site.held_out import HeldOut, measure, to_share
 from fluffle.worker.site.kept_model import KeptModel
 from fluffle.worker.site.run_record import run_record
 from fluffle.worker.site.states import SiteStates
@@ -389,7 +389,7 @@ class ResidentService(Service):
             states = SiteStates(self._states, model.run.run_id, self._client)
             state = states.load((model.version, model.attempt)) if plan.keeps_state else None
             scope = Scope(model.version, at_site=True, state=state)
-            measured = HeldOut(*self._trainers.of(plan).evaluate(model.tensors, scope))
+            measured = measure(self._trainers.of(plan), model.tensors, scope, self._port.policy)
             if took_part:
                 self._contribution.measured_last(measured.metrics)
                 self._share(model, measured)
@@ -487,7 +487,7 @@ class ResidentService(Service):
             states = SiteStates(self._states, model.run.run_id, self._client)
             state = self._load(states, turn) if model.plan.keeps_state else None
             scope = Scope(model.version, at_site=True, state=state)
-            of_global, held_out = trainer.evaluate(model.tensors, scope)
+            measured = measure(trainer, model.tensors, scope, self._port.policy)
             seed = self._seed_for(model)
             trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
             kept = trained.state
@@ -509,6 +509,7 @@ class ResidentService(Service):
         except BaseException as error:  # after an error in a task, the site skips only one version
             return contained(error), HeldOut({}, 0), ""
         line = f"version {model.version}: trained on {trained.examples:,} examples"
+        of_global, held_out, _ = measured
         metric = next((m for m in ("accuracy", "loss") if m in of_global and m in of_local), None)
         if held_out and metric:
             before = of_global[metric]
@@ -519,7 +520,7 @@ class ResidentService(Service):
                 f"; {here}: global model {shown(metric, before)}, local model "
                 f"{shown(metric, after)}"
             )
-        return update, HeldOut(of_global, held_out), line
+        return update, measured, line
 
     def _seed_for(self, model: GlobalModel) -> int:
         """Returns the secret seed of a training. It is the same after a restart. Other weights get

@@ -136,6 +136,12 @@ class ArrayTask(Task):
         """Returns the examples that ``evaluate`` uses. Raises: UserError if not defined."""
         raise UserError(f"{type(self).__name__} has no test()")
 
+    def test_scores(self, weights: dict[str, Any]) -> NDArray[Any]:
+        """Returns the log-odds of class 1 for each example of ``test()``. A site needs them only
+        for the AUC of all sites' examples. Raises: UserError if not defined.
+        """
+        raise UserError(f"{type(self).__name__} has no test_scores(weights)")
+
     def model(self) -> keras.Model:
         """Raises: UserError, since an ArrayTask has no Keras model."""
         raise UserError(

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from fluffle.schemas import Tensors
+from fluffle.schemas.tensors import Array
 from fluffle.worker.training.seeds import Streams
 
 #: A function that returns a client's state after its newest training. Before the client's first
@@ -109,6 +110,17 @@ class LocalTrainer(Protocol):
         """Returns the loss and metrics on test examples, and the number of these examples. If there
         are validation examples, the result also has the metrics on these examples, as
         ``validation_…``.
+        """
+        ...
+
+
+@runtime_checkable
+class ScoringTrainer(Protocol):
+    """A trainer that also returns the model's outputs for the test examples."""
+
+    def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:
+        """Returns the log-odds of each test example, and whether it is positive. Raises: UserError
+        with the reason why the task has none.
         """
         ...
 

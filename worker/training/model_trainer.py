@@ -22,9 +22,11 @@ from fluffle.schemas.fields import MAX_METRICS
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import MEASURES
 from fluffle.schemas.tables.algorithms import ALGORITHMS
+from fluffle.schemas.tensors import Array
 from fluffle.worker.aliases import Variable
 from fluffle.worker.checks.missing_values import check_finite
 from fluffle.worker.data.structure import count_of
+from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import ByClient, Indices, of_own_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
@@ -78,6 +80,10 @@ class ModelTrainer(ABC):
         """Like ``_measure``, and also returns the metrics over all examples, such as an AUC."""
         return self._measure(weights, part, indices)
 
+    @abstractmethod
+    def _collect(self, weights: Any, scores: Scores) -> None:
+        """Add the model's outputs for the test examples to ``scores``. Raises: UserError."""
+
     def adopt(self, plan: Plan) -> None:
         """Continue with another plan, for which the same compiled code works
         (``engines.reuse``).
@@ -106,6 +112,12 @@ class ModelTrainer(ABC):
         found = self._found(whole, *part)
         count = len(self._test_indices if metrics else part[1])
         return metrics | {f"{VALIDATION}{name}": value for name, value in found.items()}, count
+
+    def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:
+        """As ``ScoringTrainer.scores``."""
+        scores = Scores()
+        self._collect(self._checked(self._whole_of(weights, scope.state)), scores)
+        return scores.arrays()
 
     def evaluate_clients(self, weights: Tensors) -> dict[int, dict[str, float]]:
         """Returns the metrics of the global model for each client that can be measured, as

@@ -206,7 +206,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         *participation_rows(summary),
         *(readable(summary["metrics"]) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
-        ("measured on", _AT_SITES if summary.get("measured_on") == OF_SITES else None),
+        ("measured on", _at_sites(summary) if summary.get("measured_on") == OF_SITES else None),
         ("warning", decline_warning(decline_in(summary), folder)),
         ("by client", _by_client(summary["by_client"]) if summary.get("by_client") else None),
         ("time", f"{_duration(summary['wall_s'])}, {summary['updates_per_s'] or '–'} updates/s"),
@@ -245,6 +245,10 @@ def _by_client(found: dict[str, float]) -> str:
     if {"loss_worst", "loss_std"} <= found.keys():
         return f"worst loss {found['loss_worst']:.4g}, standard deviation {found['loss_std']:.2g}"
     return ", ".join(f"{name} {value:.4g}" for name, value in found.items())
+
+
+def _at_sites(summary: Mapping[str, Any]) -> str:
+    return _AT_SITES + (", but auc is that of all examples" if "auc" in summary["metrics"] else "")
 
 
 def readable(metrics: Mapping[str, float]) -> list[tuple[str, str]]:

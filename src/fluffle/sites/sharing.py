@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from fluffle.schemas.auc_bins import MAX_BINS
 from fluffle.worker.site.policy import Leaving, SitePolicy
 
 
@@ -23,6 +24,11 @@ def what_leaves(policy: SitePolicy) -> Iterator[str]:
     if held_out := policy.evaluation:
         least = f"of {held_out.min_examples} or more examples"
         yield f"results on held-out examples: {_names(held_out, 'metrics')}, {least}"
+        if held_out.min_per_auc_bin is not None and held_out.allows("auc"):
+            yield (
+                f"  for the AUC: the count, mean and deviation of scores in up to {MAX_BINS} bins "
+                f"for each outcome, of {held_out.min_per_auc_bin} or more examples, without noise"
+            )
     else:
         yield "results on held-out examples: none"
     numbers = policy.numbers

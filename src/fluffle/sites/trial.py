@@ -93,6 +93,9 @@ def dry_run(
     while delivery is not None and delivery.envelope.type in (Event.type, Evaluation.type):
         if isinstance(result := delivery.envelope.message(), Evaluation):
             shared.append(f"and {HeldOut(result.metrics, result.examples)}")
+            if result.auc_bins:
+                bins = result.auc_bins.model_dump_json()
+                shared.append(f"and bins of their scores, as [count, mean, deviation]: {bins}")
         delivery = leader.receive(1.0)
     message = delivery.envelope.message() if delivery else None
     if not isinstance(message, ClientUpdate) or delivery is None:

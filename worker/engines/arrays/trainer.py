@@ -206,8 +206,23 @@ class ArrayTrainer:
             return decides, 0
         if type(self._task).test is ArrayTask.test:
             return metrics, 0
+        return metrics, len(self._test_targets())
+
+    def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:
+        """As ``ScoringTrainer.scores``, from the task's ``test_scores``."""
+        with self._shared.seeding.calling("evaluate", None):
+            given = trying(self._task, lambda: self._task.test_scores(self._own(weights)))
+        scores = trying(self._task, lambda: np.asarray(given, np.float64).ravel())
+        y = np.asarray(self._test_targets()).ravel()
+        if len(scores) != len(y):
+            raise UserError(f"test_scores() returned {len(scores)} values for {len(y)} targets")
+        if not np.isin(y, (0, 1)).all():
+            raise UserError("test() has other targets than 0 and 1")
+        return scores, y == 1
+
+    def _test_targets(self) -> Any:
         held_out = self._task.test()  # may be a pair (x, y)
-        return metrics, len(held_out.y if hasattr(held_out, "y") else held_out[1])
+        return held_out.y if hasattr(held_out, "y") else held_out[1]
 
     def _own(self, tensors: Tensors) -> dict[str, Any]:
         """Returns copies of these weights under the names that the task uses. Raises: ValueError if

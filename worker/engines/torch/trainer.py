@@ -31,6 +31,7 @@ from fluffle.worker.engines.torch.process import device, on_one_core, use_one_co
 from fluffle.worker.engines.torch.remedies import naming_remedies
 from fluffle.worker.engines.torch.tensors import array_of
 from fluffle.worker.engines.torch.weights import Weights, new_model
+from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.torch.task import TorchTask, loading_of
@@ -280,6 +281,9 @@ class TorchTrainer(ModelTrainer):
 
     def _measure_all(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
         return self.measure(self.objective.metrics.over_all, weights, part, indices)
+
+    def _collect(self, weights: Tensors, scores: Scores) -> None:
+        self.measure({"scores": scores}, weights, "test", self._test_indices)
 
     def measure(
         self, over_all: Mapping[str, Any], weights: Tensors, part: str, indices: Indices

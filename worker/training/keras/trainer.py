@@ -9,6 +9,7 @@ from typing import Any
 from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.tensors import spec
 from fluffle.worker.aliases import Nested
+from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.keras.losses import metrics_over_all
 from fluffle.worker.training.keras.building import new_model, seeded
@@ -63,6 +64,11 @@ class KerasTrainer(ModelTrainer):
         return metrics | measure_over_all(
             self._over_all, self.task, self._model, part, batches, predict
         )
+
+    def _collect(self, weights: Any, scores: Scores) -> None:
+        batches = batches_of(self._test_indices, self._whole)
+        predict = self._predictor(weights)
+        measure_over_all({"scores": scores}, self.task, self._model, "test", batches, predict)
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0, which depend only on the plan's seed."""
