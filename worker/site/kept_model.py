@@ -27,6 +27,7 @@ from fluffle.schemas.tensors import model_groups
 from fluffle.worker.data.declared import names_of
 from fluffle.worker.data.origins import any_is_encoded
 from fluffle.worker.engines.registry import engine_for
+from fluffle.worker.site.comparison import Comparison
 from fluffle.worker.site.contribution import Contribution, shown
 from fluffle.worker.site.held_out import HeldOut
 from fluffle.worker.tasks.description import encoding_at_site
@@ -36,6 +37,9 @@ from fluffle.worker.tasks.task import Task
 #: The folder for the models of all runs, in a site's folder.
 MODELS = "models"
 _REPORT = "report.json"
+_TEXT = "report.txt"
+#: The key of the comparison in the report.
+_ALONE = "compared_with_alone"
 #: How a program loads each kind of file.
 _LOADS = {
     "model.keras": 'keras.saving.load_model("model.keras")',
@@ -55,10 +59,27 @@ class KeptModel:
 
     def is_stored(self) -> bool:
         """Returns whether the site has this version. A run that was extended has a new one."""
+        return bool(self._report())
+
+    def is_compared(self) -> bool:
+        """Returns whether the report of this version has the comparison with training alone."""
+        return _ALONE in self._report()
+
+    def add(self, comparison: Comparison) -> None:
+        """Add the comparison to the stored report. Raises: UserError."""
+        facts = self._report() | {_ALONE: comparison.facts()}
+        with trying_to(f"write the report in {self.folder}"):
+            text = (self.folder / _TEXT).read_text(encoding="utf-8")
+            replace_file(self.folder / _TEXT, "\n".join([text, *comparison.lines(), ""]))
+            replace_file(self.folder / _REPORT, json.dumps(facts, indent=1) + "\n")
+
+    def _report(self) -> dict[str, Any]:
+        """Returns the stored facts of this version; nothing if the site does not have it."""
         with suppress(OSError, ValueError, KeyError, TypeError):
-            report = json.loads((self.folder / _REPORT).read_bytes())
-            return bool(report["weights_sha256"] == self._sha256)
-        return False
+            report: dict[str, Any] = json.loads((self.folder / _REPORT).read_bytes())
+            if report["weights_sha256"] == self._sha256:
+                return report
+        return {}
 
     def store(
         self,
@@ -84,7 +105,7 @@ class KeptModel:
             if contribution is not None:
                 lines += ["", f"Since it was started, this site {contribution.summary()}."]
                 facts["updates"] = contribution.facts()
-            replace_file(self.folder / "report.txt", "\n".join(lines) + "\n")
+            replace_file(self.folder / _TEXT, "\n".join(lines) + "\n")
             replace_file(self.folder / _REPORT, json.dumps(facts, indent=1) + "\n")
         return file
 

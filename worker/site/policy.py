@@ -31,6 +31,9 @@ file.
     min_count = 10
     noise = 2.0
 
+    [alone]                   # after a run, train alone, and compare both models in report.txt
+    turns = 100               # default: as many as the run has versions
+
     [numbers]                 # what the metrics of [metrics] and [evaluation] can carry
     digits = 3
     largest = 1e9
@@ -163,6 +166,13 @@ class SharedStatistics(Leaving):
     noise: Annotated[NonNegative, Field(le=1000)] = 2.0
 
 
+class Alone(Table):
+    """After a run, the site trains without the others, for its own report. Nothing is sent."""
+
+    #: Default: as many as the run has versions.
+    turns: PositiveInt | None = None
+
+
 class Numbers(Table):
     """Limits for the metrics of trainings and of held-out examples."""
 
@@ -245,6 +255,7 @@ class SitePolicy(Table):
     metrics: Leaving | None = None
     evaluation: SharedEvaluation | None = None
     statistics: SharedStatistics | None = None
+    alone: Alone | None = None
     numbers: Numbers = Numbers()
     data: Data = Data()
     helper: Helper | None = None

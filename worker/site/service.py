@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -66,10 +67,12 @@ from fluffle.worker.services.masker import masked_later
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.services.simulated import describes_devices
 from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
+from fluffle.worker.site.comparison import Candidate, Comparison, compared
 from fluffle.worker.site.contribution import Contribution, shown
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.held_out import HeldOut, measure, to_share
 from fluffle.worker.site.kept_model import KeptModel
+from fluffle.worker.site.policy import Alone
 from fluffle.worker.site.run_record import run_record
 from fluffle.worker.site.states import SiteStates
 from fluffle.worker.site.statistics_answer import answer_request
@@ -79,7 +82,8 @@ from fluffle.worker.site.task_choice import TaskChoice
 from fluffle.worker.tasks.registry import open_data
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.training.interface import LocalTrainer, Scope
+from fluffle.worker.training.alone import plan_alone, train_alone
+from fluffle.worker.training.interface import Job, LocalTrainer, Scope
 
 _log = logging.getLogger(__name__)
 
@@ -380,8 +384,10 @@ class ResidentService(Service):
             return
         kept = KeptModel(self._models_folder, model) if self._models_folder else None
         is_wanted = kept is not None and not kept.is_stored()
-        if not (is_wanted or (took_part and self._port.policy.evaluation)):
+        compares = kept is not None and bool(self._port.policy.alone) and not kept.is_compared()
+        if not (is_wanted or compares or (took_part and self._port.policy.evaluation)):
             return
+        lacking = f"the last version of run {model.run.run_id}"
         try:
             self._choose_task(plan)
             plan = self._task_choice.own_plan(plan)
@@ -397,15 +403,40 @@ class ResidentService(Service):
                 file = kept.store(task, state, measured, self._contribution if took_part else None)
                 self._port.record("kept", run_id=model.run.run_id, version=model.version)
                 _log.info(f"version {model.version} is stored in {file}; {measured}")
+            if kept is not None and compares:
+                lacking = "the comparison with training alone"
+                kept.add(self._compared(plan, Candidate(model.tensors, scope)))
+                _log.info(f"the report in {kept.folder} now compares both models")
         except (OtherTask, Recalled):
             pass  # the site has refused this run
         except Closed:
             raise
         except BaseException as error:
             _log.warning(
-                f"the last version of run {model.run.run_id} was not stored, and the site tries "
-                f"again when it is restarted: {describe(contained(error))}"
+                f"{lacking} was not stored, and the site tries again when it is restarted: "
+                f"{describe(contained(error))}"
             )
+
+    def _compared(self, plan: Plan, federated: Candidate) -> Comparison:
+        """Train alone, and compare both models. Raises: UserError; the errors of the task."""
+        versions = federated.scope.version
+        turns = (self._port.policy.alone or Alone()).turns or max(1, versions)
+        _log.info(f"training alone for {turns:,} turns, of which nothing is sent")
+        trainer = self._trainers.of(plan_alone(plan))
+        job = Job(self._client, 0)
+        own = train_alone(trainer, trainer.initial(), job, turns, versions, self._check_may_go_on)
+        alone = Candidate(own.tensors, replace(federated.scope, state=own.state))
+        return compared(trainer, federated, alone, turns, self._check_may_go_on)
+
+    def _check_may_go_on(self) -> None:
+        """Raises: UserError if the site must end its training alone."""
+        hours = self._port.policy.hours
+        if self._shutdown.told.is_set():
+            raise UserError("the site was stopped")
+        if not self._task_choice.is_still_allowed():
+            raise UserError("the study is no longer approved")
+        if hours is not None and not hours.holds(datetime.now()):
+            raise UserError(f"the policy allows training only during these hours: {hours.open}")
 
     # ---- one version
 

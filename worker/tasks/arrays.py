@@ -54,6 +54,9 @@ class ArrayTask(Task):
     the argument ``state_of``: ``state_of(client)`` returns the state that this client kept after
     its newest training. Fluffle always passes the arrays in the order of ``weights()``.
 
+    With the argument ``test_indices=slice(None)``, ``evaluate`` must measure only these examples of
+    ``test()``. A site needs this for the interval of its comparison with training alone.
+
     For a strategy of your own, ``train`` may have the arguments ``extras``, ``steps`` and
     ``epochs``, and may return the extras that it sends as a fifth value (docs/own-method.md).
     """

@@ -72,6 +72,8 @@ class Scope:
     state: Tensors | None = None
     #: Returns the clients' states, for an ``ArrayTask`` that uses these states.
     state_of: StateOf | None = None
+    #: The only examples of ``test()`` to measure. None: all that the plan chooses.
+    test_indices: Array | None = None
 
 
 #: The scope of an evaluation on all examples.

@@ -102,15 +102,16 @@ class ModelTrainer(ABC):
         """
         whole = self._checked(self._whole_of(weights, scope.state))
         part = None if scope.at_site else self._decided_on
+        tested = self._test_indices if scope.test_indices is None else scope.test_indices
         metrics: dict[str, float] = {}
         if scope.test or part is None:
-            metrics = self._found(whole, "test", self._test_indices)
+            metrics = self._found(whole, "test", tested)
             if not scope.at_site and self._by_client is not None:
                 metrics |= self._by_client.measure(lambda mine: self._seen(whole, "test", mine))
         if part is None:
-            return metrics, len(self._test_indices)
+            return metrics, len(tested)
         found = self._found(whole, *part)
-        count = len(self._test_indices if metrics else part[1])
+        count = len(tested if metrics else part[1])
         return metrics | {f"{VALIDATION}{name}": value for name, value in found.items()}, count
 
     def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:

@@ -197,6 +197,10 @@ class ArrayTrainer:
             return _own_state(scope.state if scope.state_of is None else scope.state_of(client))
 
         wants = accepted(self._task.evaluate, version=scope.version, state_of=kept)
+        if scope.test_indices is not None:
+            wants |= accepted(self._task.evaluate, test_indices=scope.test_indices)
+            if "test_indices" not in wants:
+                raise UserError("the task's evaluate() has no argument test_indices=slice(None)")
         streams = Streams(self._plan.seed, "", 0, scope.version)
         seed = None if scope.at_site else lambda: _seed_of(streams)
         evaluate = evaluation(self._task, self._shared, lambda: self._own(weights), wants, seed)
