@@ -53,6 +53,7 @@ PUBLIC = {
         "UserError",
         "Verified",
         "add_to_buffer",
+        "baselines",
         "buffered",
         "keras_task",
         "load",

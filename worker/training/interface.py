@@ -6,8 +6,11 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, runtime_checkable
 
+import numpy as np
+from numpy.typing import NDArray
+
 from fluffle.schemas import Tensors
-from fluffle.schemas.tensors import Array
+from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.training.seeds import Streams
 
 #: A function that returns a client's state after its newest training. Before the client's first
@@ -73,7 +76,7 @@ class Scope:
     #: Returns the clients' states, for an ``ArrayTask`` that uses these states.
     state_of: StateOf | None = None
     #: The only examples of ``test()`` to measure. None: all that the plan chooses.
-    test_indices: Array | None = None
+    test_indices: NDArray[np.int32] | None = None
 
 
 #: The scope of an evaluation on all examples.

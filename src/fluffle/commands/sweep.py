@@ -272,12 +272,12 @@ def _columns(rows: Sequence[dict[str, Any]]) -> list[str]:
     """Returns the columns that fit on a terminal: settings or their names, seeds, metrics, time,
     the costs of reaching the target, and failures if there are any.
     """
-    from fluffle.results.paper_tables import MEASURED_ON, NAME
+    from fluffle.results.paper_tables import MEASURED_ON, NAME, TRAINED_AS
 
     names = list(dict.fromkeys(name for row in rows for name in row))
     first = names[: names.index("seeds") + 1] if "seeds" in names else []
     if NAME in first:
-        first = [NAME, "seeds"]
+        first = [name for name in first if name in (NAME, TRAINED_AS, "seeds")]
     wanted = ("accuracy", "loss", "updates_counted", "time_s", "target_updates", "target_time_s")
     lost = [name for name in ("failures",) if any(row.get(name) for row in rows)]
     marks = ("reached", "stopped_at", MEASURED_ON)

@@ -27,7 +27,7 @@ from fluffle.base.outputs import trying_to
 from fluffle.base.rows import Row, as_csv, columns, of_one_type
 from fluffle.config.differences import differences, not_defaults
 from fluffle.results import paper_tables
-from fluffle.results.baselines import FEDERATED, baselines_of
+from fluffle.results.baselines import BASELINES, FEDERATED, Metrics, baselines_of
 from fluffle.results.heatmap import describe
 from fluffle.results.paper_tables import MEASURED_ON, NAME, TRAINED_AS
 from fluffle.results.report.names import check_names, names_of
@@ -140,11 +140,7 @@ def with_baselines(rows: Sequence[Row], parent: Path = Path()) -> list[Row]:
 
     parent: the folder in which the paths of the column ``run`` begin.
     """
-    of_runs = []
-    for row in rows:
-        with opened(parent / row["run"]) as ledger:
-            baselines = baselines_of(ledger)
-        of_runs.append(baselines.metrics() if baselines else {})
+    of_runs = [_of_baselines(parent / row["run"]) for row in rows]
     if not any(of_runs):
         return list(rows)
     table = []
@@ -350,6 +346,14 @@ def _read(folder: Path, target: float | None) -> RunResults:
     result["time_s"] = summary["wall_s"]
     result |= {n: value for n, value in last.items() if n.startswith(TRAIN) and n not in result}
     return RunResults(folder, experiment, result | spent, summary["measured_on"])
+
+
+def _of_baselines(folder: Path) -> dict[str, Metrics]:
+    if not (folder / BASELINES).exists():  # a large sweep need not open its ledgers again
+        return {}
+    with opened(folder) as ledger:
+        baselines = baselines_of(ledger)
+    return baselines.metrics() if baselines else {}
 
 
 def _beside_own_columns(metrics: Row) -> Row:

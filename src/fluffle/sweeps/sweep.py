@@ -16,7 +16,7 @@ from fluffle.base.errors import OneLine
 from fluffle.config.sources import Source, resolve
 from fluffle.plugins.user_code import forget_changed
 from fluffle.results.frames import frame, warn_of_missing
-from fluffle.results.paper_tables import NAME
+from fluffle.results.paper_tables import NAME, TRAINED_AS
 from fluffle.results.run import Run
 from fluffle.results.run_folders import new_folder
 from fluffle.results.variants import variants_of
@@ -339,7 +339,8 @@ def _accuracy_first(row: Mapping[str, Any]) -> dict[str, Any]:
     """Put the accuracy first, and the time until the target accuracy last. If a table is wide,
     pandas prints only its first and last columns.
     """
-    first = [name for name in (NAME, "accuracy", "accuracy_std") if name in row and NAME in row]
+    leading = (NAME, TRAINED_AS, "accuracy", "accuracy_std")
+    first = [name for name in leading if name in row and NAME in row]
     last = [name for name in ("reached", "target_time_s", "target_time_s_std") if name in row]
     between = [name for name in row if name not in (*first, *last)]
     return {name: row[name] for name in (*first, *between, *last)}
