@@ -54,12 +54,13 @@ def main() -> None:
     found: dict[str, list[Measured]] = {name: [] for name in told.only}
     for size in sizes:
         rounds = told.rounds or min(40, max(4, round(450 / size)))
-        for name in told.only:
+        for name in (name for name in told.only if size <= PROGRAMS[name].largest):
             found[name].append(measured(PROGRAMS[name], size, rounds, told.folder))
             print(name, size, *found[name][-1], file=sys.stderr)
     print_table("seconds for a round (memory of all processes)", sizes)
     for name, runs in found.items():
         cells = [f"{run.seconds:.3g} ({run.peaks['all'] / 1e9:.1f} GB)" for run in runs]
+        cells += [""] * (len(sizes) - len(runs))
         title = " ".join([PROGRAMS[name].title, *PROGRAMS[name].package.split("==")[1:]])
         print(f"| {title} | {' | '.join(cells)} |")
     if "fluffle" in found and len(sizes) > 1:

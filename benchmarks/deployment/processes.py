@@ -49,6 +49,7 @@ class Processes:
                 stderr=log,
             )
         self._started.append(process)
+        self._search()
         return process
 
     def wait(self, is_done: Callable[[], bool]) -> None:

@@ -35,6 +35,8 @@ class Program(NamedTuple):
     package: str = ""
     #: The most rounds, for a program that needs long for each.
     most_rounds: int = 1000
+    #: The largest model in MB, for a program that needs much memory.
+    largest: float = 1000
 
     def python(self) -> Path:
         """Returns the program's Python. Installs the package if it is missing."""
@@ -125,7 +127,7 @@ FLOWER = "flwr==1.42.0"
 PROGRAMS = {
     "limit": Program("the limit", scripted("sockets.py")),
     "fluffle": Program("Fluffle on RabbitMQ", fluffle),
-    "nvflare": Program("NVFlare", nvflare, "nvflare==2.9.0", 10),
-    "flower-grpc": Program("Flower, gRPC server", scripted("flower_grpc.py"), FLOWER),
-    "flower": Program("Flower, SuperLink", superlink, FLOWER, 2),
+    "nvflare": Program("NVFlare", nvflare, "nvflare==2.9.0", most_rounds=10),
+    "flower-grpc": Program("Flower, gRPC server", scripted("flower_grpc.py"), FLOWER, largest=100),
+    "flower": Program("Flower, SuperLink", superlink, FLOWER, most_rounds=2, largest=100),
 }

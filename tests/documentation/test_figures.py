@@ -44,7 +44,10 @@ def claims(readme: str) -> dict[str, list[float]]:
 @READMES
 def test_the_table_has_the_figures_of_the_benchmarks(readme: str) -> None:
     fedbuff = "FedBuff, K = 10"
+    at_45_mb = {row[0]: row[2] for row in rows("benchmarks/deployment/README.md")}
+    programs = ("Fluffle on RabbitMQ", "NVFlare 2.9.0", "Flower, gRPC server 1.42.0")
     assert claims(readme) == {
+        "deployment": [numbers(at_45_mb[program])[0] for program in programs],
         "fedbuff": [measured("fedbuff", "10", fedbuff), measured("fedbuff", "200", fedbuff)],
         "trainer": [measured("trainer", "trainer")],
         "simulation": [measured("simulation", "10,000", "1,000")],
