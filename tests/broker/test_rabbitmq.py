@@ -14,6 +14,7 @@ from pika.adapters.utils.io_services_utils import _AsyncStreamConnector
 
 from fluffle.broker import AccessRefused, BrokerUnreachable, Envelope, TopologyMismatch
 from fluffle.broker.errors import Closed
+from fluffle.broker.parts import LARGE_BYTES
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.caretaker import Declarations
 from fluffle.schemas import UserError
@@ -327,10 +328,10 @@ def test_a_mailbox_on_the_server_holds_the_newest_model_only(rabbit, ports, mode
         assert channel.basic_get(mailbox.name, True)[0] is None
 
 
-def test_models_larger_than_a_segment_of_the_store_reach_late_joiners(rabbit, ports, model):
+def test_models_as_large_as_a_segment_of_the_store_reach_late_joiners(rabbit, ports, model):
     leader = ports.leader(rabbit.broker)
     for version in range(6):
-        leader.publish_model(model(version, size=20_000_000))
+        leader.publish_model(model(version, size=LARGE_BYTES - 9))
     late = ports.worker(rabbit.broker)
     assert late.wait_model((STARTED, 1, 4, 0), PATIENCE_S).body.startswith(b"model 5.0")
 

@@ -159,7 +159,8 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
         reader.types("site approve north", site)
     statistics = reader.waits_for("fluffle statistics")
     with_noise = re.sub(r"\d+(\\\.\d+)?", "[0-9.]+", re.escape(example(PAGE, "creatinine")))
-    assert re.search(with_noise, statistics)
+    # The noise decides which of the two other sites is the typical one.
+    assert re.search(with_noise.replace("north", "(north|south)"), statistics)
 
     # When the site with the wrong unit joins anyway, then its metrics give it away
     reader.waits_for("participation.residents")

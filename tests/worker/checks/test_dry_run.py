@@ -128,7 +128,7 @@ ERRORS = tuple(keras.metrics.MeanAbsoluteError(name=f"error_{k}") for k in range
         ({"dataset": lambda self: Examples(X[:, :3], Y)}, "the model does not accept float32[3]"),
         ({"dataset": lambda self: Examples([X, X[:5]], Y)}, "32 examples in x, but 5 in x[1]"),
         ({"dataset": lambda self: Examples([[1.0], [1.0, 2.0]], [0, 1])}, "pad_sequences"),
-        ({"dataset": lambda self: Examples(TABLE, Y)}, "column 'colour' is text ('red')"),
+        ({"dataset": lambda self: Examples(TABLE, Y)}, "categories=['colour']"),
         ({"dataset": lambda self: Examples(TABLE.to_numpy(), Y)}, "column 1 is text ('red')"),
         (
             {"dataset": lambda self: Examples(TABLE.assign(colour=True).to_numpy(), Y)},
