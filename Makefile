@@ -16,6 +16,8 @@ DEV := $(INSTALLED:.stamp=-dev.stamp)
 EXTRAS := .venv-extras
 # PyTorch is in no lock, because its builds for CPUs and for GPUs have different hashes.
 TORCH := torch==2.13.0
+# These need PyTorch, so they are in no lock either.
+LANGUAGE := accelerate==1.16.0 peft==0.22.0 transformers==5.27.1
 ARGS ?=
 TESTS ?= tests
 SECONDS ?= 60
@@ -176,5 +178,5 @@ $(EXTRAS)/installed.stamp: pyproject.toml requirements/extras.txt
 	@$(environment)
 	@echo "installing into $(EXTRAS) …"
 	@$(call install,,extras)
-	@$(PIP) install $(TORCH)
+	@$(PIP) install $(TORCH) $(LANGUAGE)
 	@touch $@

@@ -11,7 +11,7 @@ from typing import TypeVar
 import pytest
 
 #: The packages that only ``make test-extras`` installs.
-EXTRAS = "atheris|datasets|flwr|mlflow|sklearn|tensorboard|torch|wandb"
+EXTRAS = "atheris|datasets|flwr|mlflow|peft|sklearn|tensorboard|torch|transformers|wandb"
 #: The words with which a skip's reason names a package or a program that CI installs.
 _INSTALLED_IN_CI = re.compile(
     rf"\b({EXTRAS}|flower|pytorch|scikit-learn|the extra|helm|kubectl|promtool)\b", re.I
