@@ -28,9 +28,17 @@ def update_of(size):
     return Envelope.of(ClientUpdate(run=run, **origin, sends="delta", examples=1, tensors=tensors))
 
 
-def test_no_process_copies_a_whole_message(rabbit, ports, model):
+@pytest.fixture
+def ready_for_parts(rabbit, ports, until):
+    """A leader and a worker, once the queue for parts exists. Before, updates are sent whole."""
     leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
     leader.consume(8)
+    until(lambda: worker._publisher.takes_parts(rabbit.topology.parts.route))
+    return leader, worker
+
+
+def test_no_process_copies_a_whole_message(ready_for_parts, model):
+    leader, worker = ready_for_parts
     update = update_of(96 * MIB)
     version = dataclasses.replace(model(1), content=update.content)
     # Sender and receiver share this process. The mapping that receives a message is not traced.
@@ -50,12 +58,10 @@ def test_no_process_copies_a_whole_message(rabbit, ports, model):
     assert all(np.array_equal(array, update.content.tensors["trainable/0"]) for array in arrays)
 
 
-def test_the_long_parts_of_earlier_releases_arrive(rabbit, ports):
-    leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
-    leader.consume(8)
+def test_the_long_parts_of_earlier_releases_arrive(rabbit, ready_for_parts):
+    leader, worker = ready_for_parts
     update = update_of(2 * LONGEST_PART_BYTES)
     parts = Parts.anew(update.size)
-    assert worker._publisher.takes_parts(rabbit.topology.parts.route)
     worker._publisher.publish(rabbit.topology.parts.route, parts.cut(update, 4 * MIB))
     worker._submit(parts.notice(update))
     assert leader.receive(PATIENCE_S).envelope.body == update.body
