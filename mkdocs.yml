@@ -79,6 +79,7 @@ nav:
       - Monitoring: monitoring.md
       - Kubernetes: kubernetes.md
       - Reliability: reliability.md
+      - Upgrade Fluffle: upgrading.md
   - Look up:
       - Troubleshooting: troubleshooting.md
       - Reference: reference/index.md

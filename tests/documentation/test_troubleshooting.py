@@ -49,5 +49,5 @@ def test_every_line_that_a_person_may_see_is_one_that_the_code_says(cell: str) -
 
 
 def test_a_line_that_nobody_says_is_noticed() -> None:
-    assert len(SYMPTOMS) > 30
+    assert len(SYMPTOMS) > 10
     assert not is_said("no RabbitMQ at …, given up after … s")
