@@ -48,6 +48,11 @@ class Criterion(NamedTuple):
         """Returns the metric's value, or its mean over sites; None if it was not measured."""
         return metrics.get(self.name, metrics.get(SITE_MEAN + self.name))
 
+    @property
+    def names(self) -> tuple[str, str]:
+        """The names that the metric can have in an evaluation."""
+        return self.name, SITE_MEAN + self.name
+
     def score(self, value: float) -> float:
         """Returns a number that is larger for better values. For a score, returns the value."""
         return value if self.rises else -value

@@ -105,6 +105,8 @@ class RunStatus(_Part):
     #: The last evaluation.
     evaluated_version: Count | None = None
     metrics: Metrics = Field(default_factory=dict)
+    #: ``experiment.best_by``; empty if it is not set.
+    best_by: _Text = ""
     #: The queues of the federation, as last seen by the leader.
     depths: dict[_Text, Depth] = Field(default_factory=dict, max_length=MAX_NAMED)
     #: A problem with the broker; empty if there is none.

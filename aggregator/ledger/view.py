@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.facts import sums
@@ -135,6 +135,14 @@ class Work:
     #: The newest version that contains an update of this worker, and when this version was made.
     version: int | None = None
     made_at: float | None = None
+
+
+class Made(NamedTuple):
+    """When a version was made: in seconds since 1970, and by the run's own clock."""
+
+    version: int
+    made_at: float
+    elapsed_s: float
 
 
 @contextmanager
@@ -281,6 +289,31 @@ def updates(
     """
     select = f"SELECT {', '.join(columns)} FROM updates WHERE turn > 0"
     return ledger.query(f"{select} ORDER BY {_ORDERS[order]} LIMIT ?", most)
+
+
+def newest_versions(ledger: LedgerReader, most: int) -> list[Made]:
+    """Returns the last versions, the oldest first."""
+    rows = ledger.query(
+        "SELECT version, made_at, elapsed_s FROM versions ORDER BY version DESC LIMIT ?", most
+    )
+    return [Made(*row) for row in reversed(rows)]
+
+
+def updates_after(ledger: LedgerReader, version: int, most: int) -> list[tuple[str, int, int, int]]:
+    """Returns client, base version, version and staleness of the updates in later versions, the
+    newest first.
+    """
+    return ledger.query(
+        "SELECT client, base_version, version, staleness FROM updates"
+        " WHERE version > ? ORDER BY version DESC LIMIT ?",
+        version,
+        most,
+    )
+
+
+def newest_dropouts(ledger: LedgerReader, most: int) -> list[tuple[str, float]]:
+    """Returns client and time of the last dropouts, the newest first."""
+    return ledger.query("SELECT client, at FROM dropouts ORDER BY rowid DESC LIMIT ?", most)
 
 
 def newest_failures(ledger: LedgerReader, most: int) -> list[tuple[str, str, str, float]]:

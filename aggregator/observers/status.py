@@ -120,6 +120,7 @@ class StatusObserver(Observer):
             ],
             evaluated_version=evaluated.version if evaluated else None,
             metrics=dict(evaluated.metrics) if evaluated else {},
+            best_by=(experiment.experiment.best_by or "")[:400],
             depths={
                 name: Depth.model_construct(ready=ready, consumers=consumers)
                 for name, (ready, consumers) in (() if trouble else self._port.depths().items())

@@ -20,6 +20,7 @@ from tests.browser import Browser, chromium
 from tests.integration.processes import Start, Started, verified, wait_for_version, wait_until
 from tests.monitor.test_watch import MARKUP, write_crowd
 from tests.node import Node
+from tests.runs import write_run
 from tests.toy import write_toy
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
@@ -32,10 +33,10 @@ return [version ? parseInt(version.textContent.replace(/,/g, '')) : -1,
 """
 #: What only the leader knows.
 IN_HAND = ("at work", "open buffer", "6 of 6", "assignments", "last sign of life", "In flight")
-#: Tables that can only be read by scrolling sideways.
+#: Tables that can only be read by scrolling sideways, and tiles whose text does not fit.
 CUT_OFF = """
-return [...document.querySelectorAll('.scroll')]
-  .filter(one => one.scrollWidth > one.clientWidth).map(one => one.id);
+return [...document.querySelectorAll('.scroll, .tile > *')]
+  .filter(one => one.scrollWidth > one.clientWidth).map(one => one.textContent);
 """
 BY_VERSION = """
 const along = document.getElementById('along');
@@ -141,12 +142,46 @@ def test_a_crowd_with_hostile_names_is_text_and_fits_a_phone(
         names = browser.evaluate("return document.querySelector('#workers td').textContent")
         assert names.startswith(MARKUP)
         assert browser.evaluate("return document.getElementById('name').textContent") == "<b>crowd"
-        assert browser.evaluate("return document.querySelectorAll('#charts figure').length") == 5
+        assert browser.evaluate("return document.querySelectorAll('figure').length") == 6
         assert browser.evaluate(WIDER) == 0
         assert browser.evaluate(CUT_OFF) == []
         colour = "return getComputedStyle(document.body).backgroundColor"
         assert browser.evaluate(colour) == paper
         assert browser.console() == []
+
+
+def test_a_finished_run_has_round_ticks_its_deciding_metric_and_no_time_left(
+    start: Start, browser: Browser, tmp_path: Path
+) -> None:
+    metrics = {
+        version: {"accuracy": accuracy, "mae": mae}
+        for version, (accuracy, mae) in enumerate([(0.458, 1234.56), (0.8, 700.0), (0.917, 61.234)])
+    }
+    write_run(tmp_path / "run", metrics=metrics, experiment={"best_by": "lowest mae"})
+    watch = start("watch", tmp_path / "run", "--port", 0)
+    size = {"width": 1280, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+    browser.command("Emulation.setDeviceMetricsOverride", **size)
+    browser.open(served(watch))
+    wait_until(lambda: browser.evaluate(SHOWN) == [2, "finished"], watch)
+
+    def texts(selector):
+        found = f"[...document.querySelectorAll('{selector}')]"
+        return browser.evaluate(f"return {found}.map(one => one.textContent)")
+
+    assert texts(".tile:nth-child(2) > *") == ["test mae", "61.23", "in version 2"]
+    assert "left" not in seen(browser)
+    assert texts("#lead figure:first-child .tick") == [
+        *("0", "200", "400", "600", "800", "1,000", "1,200", "1,400"),
+        *map(str, range(0, 21, 5)),
+    ]
+    assert texts("#charts figure:first-child .tick")[:4] == ["40%", "60%", "80%", "100%"]
+    assert texts("#charts figure:first-child figcaption span") == ["91.70% in version 2"]
+    assert texts("#lead .stale title") == [f"{c}: from version 0 into version 2" for c in "02"]
+    assert texts("#lead .lost title") == [
+        "3: dropout after version 2",
+        "4: failure after version 2",
+    ]
+    assert browser.console() == []
 
 
 def write_sites(folder, accuracies):
@@ -176,17 +211,17 @@ def test_sites_come_first_and_curves_answer_the_pointer(
 
     text = seen(browser)
     assert text.index("Sites") < text.index("curves by") < text.index("Workers")
-    newest = ["north0.92 in version 6", "south0.9 in version 6", "west0.47 in version 6"]
+    newest = [f"{site} in version 6" for site in ("north92.00%", "south90.00%", "west47.00%")]
     assert legend("site-charts") == newest
     browser.evaluate(BY_VERSION)
-    assert "version 6" in browser.evaluate(AXIS)
+    assert browser.evaluate(AXIS).endswith("123456version")
     x, y = browser.evaluate(LEFT_OF_CHART)
     browser.command("Input.dispatchMouseEvent", type="mouseMoved", x=x, y=y)
-    wait_until(lambda: legend("site-charts")[0] == "north0.72 in version 1", watch)
+    wait_until(lambda: legend("site-charts")[0] == "north72.00% in version 1", watch)
     browser.evaluate("document.querySelector('#compared input').click()")
-    wait_until(lambda: len(legend("charts")) == 2, watch)
-    assert legend("charts")[1] == "earlier0.7 in version 6"
-    assert legend("site-charts")[0] == "north0.72 in version 1"
+    wait_until(lambda: len(legend("lead")) == 2, watch)
+    assert legend("lead")[1] == "earlier70.00% in version 6"
+    assert legend("site-charts")[0] == "north72.00% in version 1"
     assert browser.console() == []
 
 

@@ -103,6 +103,21 @@ def test_a_run_is_told_as_its_ledger_has_it(tmp_path: Path) -> None:
     assert run["failed"][0][:3] == ["4", "w1", "no data"]
 
 
+def test_the_timeline_has_each_clients_updates_and_losses(tmp_path: Path) -> None:
+    run = RunReading(write_run(tmp_path / "run"), "run").look()
+    assert run is not None
+    assert run["timeline"]["versions"] == [[0, 1.0], [1, 10.0], [2, 20.0]]
+    rows = {one["name"]: sorted(one["updates"]) + one["lost"] for one in run["timeline"]["clients"]}
+    assert rows == {
+        "0": [[0, 1, 0], [0, 2, 1], [1, 2, 0]],
+        "1": [[0, 1, 0]],
+        "2": [[0, 2, 1]],
+        "3": [[2, "dropout"]],
+        "4": [[2, "failure"]],
+    }
+    assert run["mean_staleness"] == 0.4
+
+
 def test_what_is_added_later_is_what_one_look_would_have_seen(tmp_path: Path) -> None:
     # Given a run that is looked at after each of its versions
     began = Federation(tmp_path / "run", aggregation={"quorum": 2}, experiment={"versions": 50})

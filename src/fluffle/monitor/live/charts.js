@@ -1,15 +1,29 @@
 // The charts of the live page, as SVG. They use the helpers of page.js.
+// A chart is a function that takes its width and height in pixels, so its text has the same size everywhere.
 'use strict';
 
 const SVG = 'http://www.w3.org/2000/svg';
-const WIDTH = 420, HEIGHT = 170, LEFT = 46, BOTTOM = 22, TOP = 8, RIGHT = 10;
+const LEFT = 46, BOTTOM = 36, TOP = 8, RIGHT = 10;
+// The space between two cards, and inside a card: see page.css.
+const GAP = 12, PADDING = 16;
 // Curves differ in colour first, and then in their dashes: see page.css.
 const COLOURS = 6, DASHES = 4;
 // The place of each value in a point.
 const VERSION = 0, TIME = 1, VALUE = 2;
+// From this staleness on, an update has the colour of slow clients.
+const VERY_STALE = 5;
 
 // The chart under the pointer, and the pointer's x. It outlives the chart, which each event draws anew.
 let pointer = null;
+
+// Draws the charts into this element, in rows of equal length. least: the smallest width of a card.
+function arrange(place, charts, least, height) {
+  const whole = at('main').clientWidth, fitting = Math.max(1, Math.floor(whole / least));
+  const columns = Math.min(fitting, Math.max(2, Math.ceil(charts.length / Math.ceil(charts.length / fitting))));
+  const width = (whole + GAP) / columns - GAP - 2 * PADDING;
+  place.style.gridTemplateColumns = `repeat(${columns}, 1fr)`;
+  place.replaceChildren(...charts.map(draw => draw(width, height)));
+}
 
 function drawn(tag, attributes, text = '') {
   const made = document.createElementNS(SVG, tag);
@@ -18,50 +32,88 @@ function drawn(tag, attributes, text = '') {
   return made;
 }
 
-function figure(title, note) {
-  const made = document.createElement('figure'), caption = document.createElement('figcaption');
+function figure(title, note, width, height) {
+  const made = element('figure', '', 'card'), caption = element('figcaption');
   caption.append(element('b', title), element('span', note));
-  const svg = drawn('svg', {viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: 'img'});
-  svg.setAttribute('aria-label', `${title}: ${note}`);
+  const svg = drawn('svg', {viewBox: `0 0 ${width} ${height}`, role: 'img', 'aria-label': title});
   made.append(caption, svg);
   return [made, svg];
 }
 
-function axis(svg, low, high, y, shares = [0, .5, 1]) {
-  // Enough digits to distinguish the ends of the axis.
-  const digits = Math.min(5, Math.max(3, 1 + Math.ceil(Math.log10(Math.max(-low, high) / (high - low)))));
-  for (const share of shares) {
-    const value = low + share * (high - low);
-    svg.append(drawn('line', {class: 'grid', x1: LEFT, x2: WIDTH - RIGHT, y1: y(value), y2: y(value)}));
-    svg.append(drawn('text', {x: LEFT - 6, y: y(value) + 4, 'text-anchor': 'end'},
-      Math.abs(value) >= 1000 ? short(value) : String(Number(value.toPrecision(digits)))));
-  }
+const blank = (title, note) => width => figure(title, note, width, 40)[0];
+
+// ---- axes
+
+const scale = (low, high, from, to) => value => from + (value - low) / (high - low || 1) * (to - from);
+
+// Returns multiples of 1, 2 or 5 times a power of ten, from at most low to at least high.
+function roundTicks(low, high, steps, leastStep = 0) {
+  const rough = Math.max((high - low) / steps, leastStep) || 1, power = 10 ** Math.floor(Math.log10(rough));
+  const step = [1, 2, 5, 10].find(factor => factor * power >= rough * .999) * power;
+  const first = Math.floor(low / step + 1e-9), last = Math.ceil(high / step - 1e-9);
+  return Array.from({length: last - first + 1}, (_, index) => Number(((first + index) * step).toPrecision(12)));
 }
+
+// Draws a line for each tick, and returns the y of a value.
+function valueAxis(svg, ticks, text, width, height) {
+  const y = scale(ticks[0], ticks.at(-1), height - BOTTOM, TOP);
+  for (const tick of ticks) svg.append(
+    drawn('line', {class: 'grid', x1: LEFT, x2: width - RIGHT, y1: y(tick), y2: y(tick)}),
+    drawn('text', {class: 'tick', x: LEFT - 7, y: y(tick) + 4, 'text-anchor': 'end'}, text(tick)));
+  return y;
+}
+
+function labelsBelow(svg, labels, title, width, height) {
+  for (const [x, text] of labels)
+    svg.append(drawn('text', {class: 'tick', x, y: height - BOTTOM + 16, 'text-anchor': 'middle'}, text));
+  svg.append(drawn('text', {x: (LEFT + width - RIGHT) / 2, y: height - 3, 'text-anchor': 'middle'}, title));
+}
+
+const UNITS = [['days', 86400], ['hours', 3600], ['minutes', 60], ['seconds', 1]];
+
+// Draws the axis of time or versions, and returns the x of a value. along: {place, clock}.
+function runAxis(svg, first, last, {place, clock}, width, height, left = LEFT) {
+  const [unit, size] = UNITS.find(([, seconds]) => place === TIME && last - first >= 3 * seconds) ?? UNITS.at(-1);
+  const x = scale(first, last, left, width - RIGHT);
+  const ticks = roundTicks(first / size, last / size, (width - left) / 55, place === VERSION ? 1 : 0);
+  const labels = ticks.map(tick => [x(tick * size), tickText(tick)]);
+  const inside = labels.filter(([where]) => where > left - 4 && where < width - RIGHT + 4);
+  labelsBelow(svg, inside, place === TIME ? `${unit} ${clock}` : 'version', width, height);
+  return x;
+}
+
+function tickText(tick) {
+  const size = Math.abs(tick);
+  if (size && (size < 1e-4 || size >= 1e9)) return tick.toExponential();
+  return tick.toLocaleString('en', {maximumSignificantDigits: 10, notation: size >= 1e5 ? 'compact' : 'standard'});
+}
+
+// ---- curves
 
 const look = index => `colour-${index % COLOURS} dash-${Math.floor(index / COLOURS) % DASHES}`;
 const finite = points => points.filter(point => point[VALUE] !== null);
 
-// series: [{label, points, index}], where the index chooses the look. along: VERSION or TIME.
-// clock: the words after the last time.
-function chart(title, series, along, clock) {
+// owners: [{label, curves}], such as runs or sites. Each has a curve in the chart of this metric.
+const metricChart = (name, title, owners, along) => (width, height) => {
+  const series = owners.map(({label, curves}, index) =>
+    ({label, index, points: curves.find(curve => curve.name === name)?.points ?? []}));
   const seen = series.flatMap(one => finite(one.points));
-  const [made, svg] = figure(title, 'not finite');
-  if (!seen.length) return made;
+  if (!seen.length) return blank(title, 'not finite')(width);
+  const [made, svg] = figure(title, '', width, height);
   const range = place => [Math.min, Math.max].map(end => end(...seen.map(point => point[place])));
-  let [low, high] = range(VALUE);
-  if (high === low) { high += Math.abs(high) || 1; low -= Math.abs(low); }
-  const [first, last] = range(along);
-  const x = point => LEFT + (point[along] - first) / (last - first || 1) * (WIDTH - LEFT - RIGHT);
-  const y = value => HEIGHT - BOTTOM - (value - low) / (high - low) * (HEIGHT - BOTTOM - TOP);
-  axis(svg, low, high, y);
-  const ends = along === TIME ? [span(first), `${span(last)} ${clock}`] : [count(first), `version ${count(last)}`];
-  svg.append(drawn('text', {x: LEFT, y: HEIGHT - 5}, ends[0]));
-  svg.append(drawn('text', {x: WIDTH - RIGHT, y: HEIGHT - 5, 'text-anchor': 'end'}, ends[1]));
+  const [low, high] = range(VALUE), [first, last] = range(along.place);
+  // A flat curve gets some room, so that its axis does not show rounding errors.
+  const room = high - low > Math.abs(high) / 1000 ? 0 : Math.abs(high) / 100 || 1;
+  const ticks = roundTicks(low >= 0 ? Math.max(0, low - room) : low - room, high + room, height / 45);
+  const text = isShare(name) ? tick => `${tickText(tick * 100)}%` : tickText;
+  const y = valueAxis(svg, ticks, text, width, height);
+  const xOf = runAxis(svg, first < last / 10 ? 0 : first, last, along, width, height);
+  const x = point => xOf(point[along.place]);
   for (const {points, index} of series)
     svg.append(drawn('path', {class: `curve ${look(index)}`, d: pathOf(points, x, y)}));
-  showValues(title, made, svg, series, x, y);
+  showValues(name, title, made, series, x, y);
   return made;
-}
+};
 
 // A value that is not finite leaves a gap.
 function pathOf(points, x, y) {
@@ -74,63 +126,105 @@ function pathOf(points, x, y) {
 }
 
 // Marks the point of each curve that is nearest to the pointer, or else its newest point.
-function showValues(title, made, svg, series, x, y) {
-  const marks = drawn('g', {}), legend = element('ul', '', 'legend'), note = made.querySelector('figcaption span');
+function showValues(name, title, made, series, x, y) {
+  const svg = made.querySelector('svg'), note = made.querySelector('figcaption span');
+  const marks = drawn('g', {}), legend = element('ul', '', 'legend');
   svg.append(marks);
   if (series.length > 1 || series[0].label) made.append(legend);
 
   function mark() {
-    const place = pointer?.title === title ? pointer.x : WIDTH;
+    const place = pointer?.title === title ? pointer.x : svg.viewBox.baseVal.width;
     const nearer = (best, point) => Math.abs(x(point) - place) <= Math.abs(x(best) - place) ? point : best;
     const marked = series.filter(one => finite(one.points).length)
       .map(one => ({...one, point: finite(one.points).reduce(nearer)}));
-    const text = ({point}) => `${short(point[VALUE])} in version ${count(point[VERSION])}`;
+    const text = ({point}) => `${metric(name, point[VALUE])} in version ${count(point[VERSION])}`;
     marks.replaceChildren(...marked.map(({point, index}) =>
-      drawn('circle', {class: `dot ${look(index)}`, cx: x(point), cy: y(point[VALUE]), r: 3.5})));
+      drawn('circle', {class: `dot ${look(index)}`, cx: x(point), cy: y(point[VALUE]), r: 4.5})));
     note.textContent = legend.parentNode ? '' : text(marked[0]);
-    legend.replaceChildren(...marked.map(one => legendEntry(one, text(one))));
+    legend.replaceChildren(...marked.map(one =>
+      legendEntry(drawn('path', {class: `curve ${look(one.index)}`, d: 'M0 5H24'}), 24, one.label, text(one))));
   }
 
   svg.addEventListener('pointermove', event => {
-    const box = svg.getBoundingClientRect();
-    pointer = {title, x: (event.clientX - box.left) / box.width * WIDTH};
+    pointer = {title, x: event.clientX - svg.getBoundingClientRect().left};
     mark();
   });
   svg.addEventListener('pointerleave', () => { pointer = null; mark(); });
   mark();
 }
 
-function legendEntry({label, index}, text) {
-  const entry = element('li'), sample = drawn('svg', {viewBox: '0 0 24 8', 'aria-hidden': true});
-  sample.append(drawn('path', {class: `curve ${look(index)}`, d: 'M0 4H24'}));
+function legendEntry(shape, width, label, text = '') {
+  const entry = element('li'), sample = drawn('svg', {viewBox: `0 0 ${width} 10`, 'aria-hidden': true});
+  sample.append(shape);
   entry.append(sample, element('b', label), element('span', text));
   return entry;
 }
 
-// Returns a chart for each of these metrics. owners: [{label, curves}], such as runs or sites.
-function charts(names, owners, along, clock, prefix = '') {
-  return names.map(name => {
-    const series = owners.map(({label, curves}, index) =>
-      ({label, index, points: curves.find(curve => curve.name === name)?.points ?? []}));
-    return chart(prefix + name, series, along, clock);
-  });
+// ---- staleness and the clients' timeline
+
+const staleLook = stale => stale === 0 ? 'fresh' : stale < VERY_STALE ? 'stale' : 'very-stale';
+
+// bars: the number of updates by staleness. The last of twenty bars includes all larger values.
+const stalenessChart = bars => (width, height) => {
+  if (!bars.some(Boolean)) return blank('updates by staleness', 'no updates yet')(width);
+  const [made, svg] = figure('updates by staleness', '', width, height);
+  const y = valueAxis(svg, roundTicks(0, Math.max(...bars), height / 45, 1), tickText, width, height);
+  const places = Math.max(bars.length, 6), step = (width - LEFT - RIGHT) / places;
+  bars.forEach((updates, stale) => svg.append(drawn('rect', {
+    class: staleLook(stale), x: LEFT + (stale + .1) * step, width: .8 * step, y: y(updates), height: y(0) - y(updates), rx: 2})));
+  const ticks = roundTicks(0, places - 1, width / 40, 1).filter(tick => tick < Math.min(places, 18));
+  const labels = [...ticks, ...places === 20 ? [19] : []]
+    .map(tick => [LEFT + (tick + .5) * step, tick === 19 ? '19+' : String(tick)]);
+  labelsBelow(svg, labels, 'versions made meanwhile', width, height);
+  return made;
+};
+
+const bar = (kind, from, to, y, thick) =>
+  drawn('rect', {class: kind, x: from + 1, width: Math.max(1, to - from - 2), y: y - thick / 2, height: thick, rx: 2});
+const cross = (x, y) => drawn('path', {class: 'lost', d: `M${x - 3} ${y - 3}l6 6m0 -6l-6 6`});
+
+function explained(shape, text) {
+  shape.append(drawn('title', {}, text));
+  return shape;
 }
 
-function staleness(bars) {
-  const sum = bars.reduce((a, b) => a + b, 0);
-  const mean = bars.reduce((a, b, stale) => a + b * stale, 0) / (sum || 1);
-  const [made, svg] = figure('staleness', sum ? `${short(mean)} versions on average` : 'no updates yet');
-  if (!sum) return made;
-  const high = Math.max(...bars), step = (WIDTH - LEFT - RIGHT) / Math.max(bars.length, 8);
-  const y = value => HEIGHT - BOTTOM - value / high * (HEIGHT - BOTTOM - TOP);
-  axis(svg, 0, high, y, [0, 1]);
-  bars.forEach((updates, stale) => {
-    const left = LEFT + stale * step;
-    svg.append(drawn('rect', {class: 'bar', x: left + 2, width: step - 4, y: y(updates),
-      height: HEIGHT - BOTTOM - y(updates), rx: 2}));
-    if (bars.length <= 10 || (stale % 2 === 0 && stale < 18) || stale === 19)
-      svg.append(drawn('text', {x: left + step / 2, y: HEIGHT - 6, 'text-anchor': 'middle'},
-        stale === 19 ? '19+' : String(stale)));
+// A row for each client. A bar goes from the version that the client got to the version that counted its update.
+// open: the turns in flight.
+const timelineChart = ({versions, clients, clients_more}, open, title, along) => (width, height) => {
+  if (!clients.length) return blank(title, 'no updates yet')(width);
+  height -= 24;  // for the key
+  const which = clients_more ? `${clients.length} of ${count(clients.length + clients_more)}, ` : '';
+  const [made, svg] = figure(title, `${which}versions ${count(versions[0][VERSION])} to ${count(versions.at(-1)[VERSION])}`, width, height);
+  const names = clients.map(({name}) => name.length > 14 ? `…${name.slice(-13)}` : name);
+  const left = 12 + 7 * Math.max(...names.map(name => name.length));
+  const [first, last] = [versions[0], versions.at(-1)].map(one => one[along.place]);
+  // The open buffer gets the room of an average version.
+  const end = last + ((last - first) / (versions.length - 1) || 1);
+  const xOf = runAxis(svg, first, end, along, width, height, left);
+  const madeAt = new Map(versions.map(one => [one[VERSION], one[along.place]]));
+  const x = version => xOf(madeAt.get(version) ?? (version < versions[0][VERSION] ? first : end));
+  for (const [version] of versions)
+    svg.append(drawn('line', {class: 'grid', x1: x(version), x2: x(version), y1: 0, y2: height - BOTTOM}));
+  const step = (height - BOTTOM) / clients.length, thick = Math.min(16, step * .62);
+  clients.forEach(({name, updates, lost}, row) => {
+    const y = (row + .5) * step;
+    svg.append(explained(drawn('text', {x: left - 8, y: y + 4, 'text-anchor': 'end'}, names[row]), name));
+    for (const [, version] of open.filter(([client]) => client === name))
+      svg.append(explained(bar('open', x(version), xOf(end), y, thick), `${name}: in flight since version ${version}`));
+    for (const [base, version, stale] of updates) svg.append(explained(
+      bar(staleLook(stale), x(base), x(version), y, thick), `${name}: from version ${base} into version ${version}`));
+    for (const [version, how] of lost)
+      svg.append(explained(cross((x(version) + x(version + 1)) / 2, y), `${name}: ${how} after version ${version}`));
   });
+  made.append(timelineKey(open.length > 0));
   return made;
+};
+
+function timelineKey(withOpen) {
+  const key = element('ul', '', 'legend key');
+  const kinds = [['fresh', 'staleness 0'], ['stale', `1 to ${VERY_STALE - 1}`], ['very-stale', `${VERY_STALE} or more`],
+    ...withOpen ? [['open', 'in flight']] : []];
+  key.append(...kinds.map(([kind, label]) => legendEntry(bar(kind, -1, 15, 5, 8), 14, label)),
+    legendEntry(cross(7, 5), 14, 'dropout or failure'));
+  return key;
 }

@@ -84,7 +84,7 @@ class Onlooker:
                 "version": -1,
                 "of_versions": 0,
                 "run_id": "",
-                "curves": curves_of(self._points),
+                "curves": curves_of(self._points, live.best_by if live else None),
                 "run_started": 0.0,
             }
             if live is not None:

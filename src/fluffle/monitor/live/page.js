@@ -25,13 +25,25 @@ const short = value => value === null || value === undefined ? '–'
 
 function span(seconds) {
   if (seconds === null || seconds === undefined) return '–';
-  if (seconds < 1) return `${Math.round(seconds * 1000)} ms`;
-  if (seconds < 100) return `${short(seconds)} s`;
+  if (seconds < .9995) return `${Math.round(seconds * 1000)} ms`;
+  if (seconds < 100) return `${Number(seconds.toFixed(seconds < 10 ? 1 : 0))} s`;
   const minutes = Math.round(seconds / 60);
   if (minutes < 100) return `${minutes} min`;
   const hours = Math.round(seconds / 3600);
   return hours < 48 ? `${hours} h` : `${Math.round(seconds / 86400)} d`;
 }
+
+// Metrics have the same format as in the terminal: see metric_text in schemas/criterion.py.
+const isShare = name => /^(validation_|personal_|global_)*accuracy$/.test(name);
+function metric(name, value) {
+  if (value === null || value === undefined) return '–';
+  if (isShare(name)) return `${(value * 100).toFixed(2)}%`;
+  const rounded = Number(value.toPrecision(4)), size = Math.abs(rounded);
+  return size && (size < 1e-4 || size >= 1e4) ? rounded.toExponential().replace(/(?<=e.)(\d)$/, '0$1') : String(rounded);
+}
+
+const titleOf = name => `${name.startsWith('validation_') ? '' : 'test '}${name.replaceAll('_', ' ')}`;
+const several = (times, word) => `${count(times)} ${word}${times === 1 ? '' : 's'}`;
 
 function bytes(value) {
   for (const [unit, size] of [['GB', 1e9], ['MB', 1e6], ['kB', 1e3]])
@@ -46,18 +58,23 @@ const ago = when => when === null ? '–' : age(when) < 2 ? 'now' : `${span(age(
 // ---- parts of the page
 
 function tile(name, value, more = '', kind = '') {
-  const made = element('div', '', 'tile');
+  const made = element('div', '', 'card tile');
   made.append(element('span', name), element('b', value, kind), element('small', more));
   return made;
 }
 
+function progress(name, value, most) {
+  const made = document.createElement('progress');
+  made.max = Math.max(1, most);
+  made.value = Math.min(value, made.max);
+  made.setAttribute('aria-label', name);
+  return made;
+}
+
 function meter(name, value, most, text, kind = '') {
-  const made = element('div', '', kind), line = element('p', name), bar = document.createElement('progress');
+  const made = element('div', '', kind), line = element('p', name);
   line.append(element('span', text));
-  bar.max = Math.max(1, most);
-  bar.value = Math.min(value, bar.max);
-  bar.setAttribute('aria-label', name);
-  made.append(line, bar);
+  made.append(line, progress(name, value, most));
   return made;
 }
 
@@ -88,53 +105,74 @@ function silence(run) {
 const HEARD_S = 10;
 const beats = run => run.live && age(run.live.at) <= HEARD_S;
 
+// Returns a text about the aggregator, and its colour.
 function aggregator(run) {
-  const started = run.epoch > 1 ? `started ${run.epoch} times` : '';
-  if (run.live && !beats(run))
-    return tile('aggregator', `silent for ${span(age(run.live.at))}`, 'it has ended, or hangs', 'warn');
-  if (run.live)
-    return tile('aggregator', run.live.broker ? 'no broker' : 'at work', started || `last record ${ago(run.changed_at)}`,
-      run.live.broker ? 'warn' : '');
-  const silent = silence(run);
-  return tile('last record', ago(run.changed_at), silent ? 'Is the aggregator running?' : started,
-    silent ? 'warn' : '');
+  if (run.live && !run.live.ended) {
+    if (!beats(run)) return [`aggregator silent for ${span(age(run.live.at))}: it has ended, or hangs`, 'warn'];
+    return run.live.broker ? ['aggregator without a broker', 'warn'] : ['aggregator at work', ''];
+  }
+  if (run.kind === 'federation')
+    return run.depths.updates ? [run.depths.updates.consumers ? 'aggregator connected' : 'no aggregator', ''] : null;
+  const last = `last record ${ago(run.changed_at)}`;
+  return silence(run) ? [`${last}: is the aggregator running?`, 'warn'] : [last, ''];
+}
+
+const STATES = {there: '', away: 'warn', refused: 'bad', connecting: 'calm'};
+const broker = ({state, version}) => [`RabbitMQ ${state === 'there' ? version : state}`, STATES[state]];
+
+function health(run) {
+  const parts = [aggregator(run), run.epoch > 1 && [`started ${run.epoch} times`, ''], run.broker && broker(run.broker)];
+  at('health').replaceChildren(...parts.filter(Boolean)
+    .map(([text, kind], index) => element('span', `${index ? ' · ' : ''}${text}`, kind)));
+  at('main').classList.toggle('silent', Boolean(run.live) && !beats(run));
+}
+
+function versionTile({version, of_versions}) {
+  const made = tile('version', count(Math.max(0, version)));
+  made.querySelector('b').append(element('i', ` of ${count(of_versions)}`));
+  made.querySelector('small').append(progress('versions', Math.max(0, version), of_versions));
+  return made;
+}
+
+// The first curve is the metric that decides. Its value on test examples is shown as soon as there is one.
+function metricTile(curves) {
+  if (!curves.length) return tile('evaluation', '–', 'none yet');
+  const {name, points} = curves.find(curve => curve.name === curves[0].name.replace(/^validation_/, '')) ?? curves[0];
+  const newest = points.at(-1);
+  const made = tile(titleOf(name), newest[VALUE] === null ? 'not finite' : metric(name, newest[VALUE]),
+    `in version ${count(newest[VERSION])}`, newest[VALUE] === null ? 'bad' : '');
+  made.title = titleOf(name);  // a long name is cut
+  return made;
 }
 
 function tiles(run) {
-  if (run.kind === 'federation') return federationTiles(run);
   const rejected = run.rejected.reduce((sum, [, times]) => sum + times, run.rejected_more);
-  const goes = run.status === 'running';
-  const made = [
-    tile('version', `${count(Math.max(0, run.version))} of ${count(run.of_versions)}`,
-      run.made_at === null ? 'none yet' : `made ${ago(run.made_at)}`),
-    aggregator(run), ...run.broker ? [broker(run)] : [],
-    tile('time left, at most', goes ? span(run.left_s) : '–',
-      run.pace_s === null ? '' : `${span(run.pace_s)} a version`),
-    tile(run.virtual ? 'virtual time' : 'time so far', span(run.elapsed_s)),
-    tile('updates counted', count(run.counted), `${count(run.duplicates)} duplicates`),
-    tile('rejected', count(rejected), '', rejected ? 'warn' : ''),
-    tile('lost', count(run.failures + run.dropouts),
-      `${count(run.failures)} failed, ${count(run.dropouts)} dropped`),
-    tile('traffic', bytes(run.bytes_up), `up; ${bytes(run.bytes_down)} down`),
-  ];
-  at('tiles').replaceChildren(...made);
-  at('main').classList.toggle('stale', Boolean(run.live) && !beats(run));
+  const goes = run.status === 'running' && (run.live ? beats(run) : !silence(run));
+  const pace = run.pace_s === null || run.virtual ? '' : `${span(run.pace_s)} a version`;
+  at('tiles').replaceChildren(
+    versionTile(run), metricTile(run.curves),
+    tile(run.virtual ? 'virtual time' : 'time', span(goes && run.live ? run.live.elapsed_s : run.elapsed_s),
+      goes && run.left_s ? `up to ${span(Math.ceil(run.left_s))} left` : pace),
+    tile('updates counted', count(run.counted), run.counted ? `mean staleness ${short(run.mean_staleness)}` : ''),
+    tile('dropouts', count(run.dropouts), `and ${several(run.failures, 'failure')}`),
+    tile('rejected', count(rejected), `and ${several(run.duplicates, 'duplicate')}`, rejected ? 'warn' : ''));
 }
 
 function meters(run) {
-  const closed = Object.entries(run.closed_by).filter(([, times]) => times)
-    .map(([why, times]) => `${count(times)} by ${why}`).join(', ');
   const buffer = ['examples', 'deadline'].includes(run.trigger) ? `${count(run.buffered)} updates`
     : `${count(run.buffered)} of ${count(run.quorum)}${run.trigger === 'clients' ? ' clients' : ''}`;
-  const made = [
-    meter('versions', Math.max(0, run.version), run.of_versions, closed && `closed: ${closed}`),
-  ];
-  if (run.live) made.push(...inHand(run.live));
   // The ledger has only the part of an open buffer that a partial checkpoint has saved.
-  else if (run.buffered) made.push(meter('open buffer, as saved', run.buffered, run.quorum, buffer));
-  if (run.train_fraction !== null)
-    made.push(meter('workers train', run.train_fraction, 1, `${short(run.train_fraction * 100)} % of their time`));
-  at('meters').replaceChildren(...made);
+  const saved = run.buffered ? [meter('open buffer, as saved', run.buffered, run.quorum, buffer)] : [];
+  at('meters').replaceChildren(...run.live ? inHand(run.live) : saved);
+}
+
+function totals(run) {
+  const closed = Object.entries(run.closed_by).filter(([, times]) => times)
+    .map(([why, times]) => `${count(times)} by ${why}`).join(', ');
+  at('totals').textContent = [
+    closed && `buffers closed: ${closed}`, `traffic: ${bytes(run.bytes_up)} up, ${bytes(run.bytes_down)} down`,
+    !run.virtual && run.train_fraction && `training: ${Math.round(run.train_fraction * 100)}% of the slots' time`,
+  ].filter(Boolean).join(' · ');
 }
 
 // ---- the open buffer and clients in flight
@@ -171,7 +209,7 @@ const QUEUES = {
 function queues(depths, seenNow) {
   const rows = Object.keys(QUEUES).filter(name => depths[name]);
   at('queues-section').hidden = !rows.length;
-  at('queues-section').className = seenNow ? '' : 'hand';
+  at('queues-section').classList.toggle('hand', !seenNow);
   table(at('queues'), [
     ['queue', name => `${name}: ${QUEUES[name]}`],
     ['waiting', name => count(depths[name].ready), true],
@@ -181,40 +219,26 @@ function queues(depths, seenNow) {
 
 // ---- a federation, as its broker shows it
 
-const STATES = {there: '', away: 'warn', refused: 'bad', connecting: 'calm'};
-
-function broker(run) {
-  const {state, version, unseen} = run.broker;
-  return tile('RabbitMQ', state === 'there' ? version : state, unseen.length ? 'this user cannot see everything' : '',
-    STATES[state]);
-}
-
-function federationTiles(run) {
-  const {live, depths} = run;
-  const leads = depths.updates ? depths.updates.consumers > 0 : null;
-  const made = [
-    tile('version', live ? `${count(Math.max(0, live.version))} of ${count(live.of_versions)}` : '–'),
-    broker(run),
-    !live || live.ended ? tile('aggregator', leads === null ? '–' : leads ? 'connected' : 'none', live?.ended ?? '')
-      : beats(run) ? tile('aggregator', 'at work', live.host)
-        : tile('aggregator', `silent for ${span(age(live.at))}`, leads === false ? 'not connected' : 'it has ended, or hangs', 'warn'),
-    tile('time so far', span(live?.elapsed_s)),
+function federationTiles({live, depths, curves}) {
+  const kept = depths['updates.rejected']?.ready;
+  at('tiles').replaceChildren(
+    live ? versionTile(live) : tile('version', '–'), metricTile(curves),
+    tile(live?.virtual ? 'virtual time' : 'time', span(live?.elapsed_s)),
     tile('updates counted', count(live?.counted)),
-    tile('workers', count(live?.workers), live ? `${count(live.slots)} slots` : ''),
-    tile('rejected, kept', count(depths['updates.rejected']?.ready), '', depths['updates.rejected']?.ready ? 'warn' : ''),
-  ];
-  at('tiles').replaceChildren(...made);
-  at('main').classList.toggle('stale', Boolean(live) && !beats(run));
+    tile('workers', count(live?.workers), live ? several(live.slots, 'slot') : ''),
+    tile('rejected, kept', count(kept), '', kept ? 'warn' : ''));
 }
 
 function federation(run) {
   const {live} = run;
   at('about').textContent = live ? [live.name, live.strategy, live.task, `${count(live.clients)} clients`,
     `run ${live.run_id}`].join(' · ') : 'only its queues are visible';
-  at('meters').replaceChildren(...live ? [
-    meter('versions', Math.max(0, live.version), live.of_versions, live.phase), ...live.ended ? [] : inHand(live)] : []);
+  federationTiles(run);
+  at('totals').textContent = live ? `aggregator on ${live.host} · phase: ${live.phase}` : '';
+  at('meters').replaceChildren(...live && !live.ended ? inHand(live) : []);
   turns(live?.ended ? null : live, beats(run));
-  at('charts').replaceChildren(...curves(run, live?.virtual));
+  const drawings = curves(run, live?.virtual);
+  arrangeCharts(drawings.slice(0, 2), drawings.slice(2));
   table(at('workers'), [
     ['worker', row => row[0]], ['last sign of life', row => ago(row[2]), true], ['slots', row => count(row[1]), true],
     ['trains on', row => row[3] || '–'],
@@ -223,14 +247,29 @@ function federation(run) {
 
 // ---- curves
 
-const along = () => at('along').value === 'version' ? VERSION : TIME;
 const clockOf = virtual => virtual ? 'of virtual time' : 'into the run';
+const along = clock => ({place: at('along').value === 'version' ? VERSION : TIME, clock});
+
+function arrangeCharts(lead, others) {
+  arrange(at('lead'), lead, Math.max(400, at('main').clientWidth / 2.5), 320);
+  arrange(at('charts'), others, 290, 190);
+}
 
 function curves(run, virtual) {
   const others = state.others.filter(one => one.label !== run.label);
   const owners = others.length ? [run, ...others] : [{label: '', curves: run.curves}];
   const mixed = others.some(one => one.virtual !== Boolean(virtual));
-  return charts(run.curves.map(one => one.name), owners, along(), mixed ? 'real or virtual' : clockOf(virtual));
+  const axis = along(mixed ? 'of real or virtual time' : clockOf(virtual));
+  // Test examples are usually measured only at the end, and one point is no curve.
+  const shown = run.curves.filter(({points}, index) => index === 0 || points.length > 1);
+  return shown.map(({name}) => metricChart(name, titleOf(name), owners, axis));
+}
+
+function runCharts(run) {
+  const [first = blank('evaluation', 'nothing evaluated yet'), ...others] = curves(run, run.virtual);
+  const title = `${run.clients ? 'clients' : 'sites'} at work`;
+  const timeline = timelineChart(run.timeline, run.live?.turns ?? [], title, along(clockOf(run.virtual)));
+  arrangeCharts([first, timeline], [...others, stalenessChart(run.staleness)]);
 }
 
 function comparer() {
@@ -249,6 +288,8 @@ function comparer() {
 
 // ---- sites
 
+const heldOut = name => `held-out ${name.replaceAll('_', ' ')}`;
+
 function sites(run) {
   at('sites-section').hidden = !run.sites.length;
   const shared = [...new Set(run.sites.flatMap(site => site.curves.map(curve => curve.name)))].slice(0, 4);
@@ -257,24 +298,26 @@ function sites(run) {
     ['site', row => row.name], ['last seen', row => ago(row.seen_at), true],
     ['from', row => row.version === null ? '–' : count(row.version), true], ['counted', row => count(row.counted), true],
     ['failed', row => count(row.failed), true], ['rejected', row => count(row.rejected), true],
-    ...shared.map(name => [`held-out ${name}`, site => short(newest(site, name)), true]),
+    ...shared.map(name => [heldOut(name), site => metric(name, newest(site, name)), true]),
   ], run.sites, '', run.sites_more);
   for (const {name, far} of run.sites) if (far) at('sites').append(element('p', `${name}: ${far}`, 'warn'));
   // The order of the rows changes, but a site should keep its colour.
   const owners = run.sites.map(({name, curves}) => ({label: name, curves}))
     .sort((one, other) => one.label.localeCompare(other.label));
-  at('site-charts').replaceChildren(...charts(shared, owners, along(), clockOf(run.virtual), 'held-out '));
+  const axis = along(clockOf(run.virtual));
+  arrange(at('site-charts'), shared.map(name => metricChart(name, heldOut(name), owners, axis)), 290, 190);
 }
 
 function show() {
   const run = state.run;
-  at('main').hidden = at('about').hidden = !run;
+  at('main').hidden = at('about').hidden = at('health').hidden = !run;
   at('nothing').hidden = Boolean(run);
   chooser();
   if (!run) return;
   comparer();
   const whole = run.kind !== 'federation';
-  for (const id of ['recent-section', 'rejected-section']) at(id).hidden = !whole;
+  at('recent-section').hidden = !whole;
+  at('rejected-section').hidden = !whole || !(run.rejected.length || run.failed.length);
   at('name').textContent = run.label;
   document.title = !whole && !run.live ? run.label : `${run.status === 'running' ? `${Math.max(0, run.version)}/${run.of_versions}` : run.status} · ${run.label}`;
   at('status').textContent = run.status;
@@ -283,21 +326,24 @@ function show() {
   at('trouble').hidden = !said.length;
   at('trouble').textContent = said.join('; ');
   queues(run.depths ?? run.live?.depths ?? {}, Boolean(run.depths));
-  tiles(run);
-  at('detail').hidden = !run.detail;
+  health(run);
+  at('detail').hidden = !run.detail || run.status === 'finished';
+  at('detail').className = `notice ${KINDS[run.status] ?? 'warn'}`;
   at('detail').textContent = run.detail ?? '';
   if (!whole) {
     at('sites-section').hidden = true;
     return federation(run);
   }
-  at('about').textContent = [run.name, run.strategy, run.task, run.mode === 'cohort' ? 'cohorts'
+  at('about').textContent = [...run.name === run.label ? [] : [run.name], run.strategy, run.task, run.mode === 'cohort' ? 'cohorts'
     : run.concurrency === null ? 'asynchronous' : `${count(run.concurrency)} in flight`,
     run.clients ? `${count(run.clients)} clients` : `${count(run.sites.length + run.sites_more)} sites`,
-    ...run.trained_on.length ? [`trained on ${run.trained_on.join(', ')}`] : []].join(' · ');
+    ...run.trained_on.length ? [`trained on ${run.trained_on.join(', ')}`] : [],
+    ...run.status === 'finished' && run.detail ? [run.detail] : []].join(' · ');
+  tiles(run);
   meters(run);
+  totals(run);
   turns(run.live, beats(run));
-  const drawings = run.curves.length ? curves(run, run.virtual) : [figure('accuracy and loss', 'nothing evaluated yet')[0]];
-  at('charts').replaceChildren(...drawings, staleness(run.staleness));
+  runCharts(run);
   table(at('recent'), [
     ['client', row => row.client], ['worker', row => row.worker],
     ['trained', row => span(row.train_s), true], ['examples', row => count(row.examples), true],
@@ -314,7 +360,7 @@ function show() {
     ['reason', row => row[0]], ['times', row => row[1], true],
   ], [...run.rejected.map(([why, times]) => [`rejected: ${why}`, count(times)]),
       ...run.failed.map(([client, worker, why, when]) => [`client ${client} failed on ${worker}: ${why}`, ago(when)])],
-  'No update was rejected and no client failed.', run.rejected_more);
+  '', run.rejected_more);
 }
 
 function chooser() {
@@ -339,7 +385,7 @@ function listen() {
   events.onmessage = event => {
     state = JSON.parse(event.data);
     ahead = Date.now() / 1000 - state.now;
-    at('link').textContent = 'live';
+    at('link').textContent = '';
     at('link').className = '';
     show();
   };
@@ -362,6 +408,7 @@ at('compared').addEventListener('change', ({target}) => {
   listen();
 });
 addEventListener('hashchange', () => { choose(); listen(); });
-setInterval(() => { if (state?.run) tiles(state.run); }, 1000);
+addEventListener('resize', () => { if (state) show(); });
+setInterval(() => { if (state?.run) health(state.run); }, 1000);
 choose();
 listen();

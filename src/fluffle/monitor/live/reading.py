@@ -24,8 +24,10 @@ from fluffle.aggregator.ledger.record import trained_on
 from fluffle.aggregator.observers.status import LIVE
 from fluffle.base.errors import describe
 from fluffle.config.differences import shortened
+from fluffle.monitor.live.timeline import timeline_of
 from fluffle.monitor.standstill import why_it_waits
 from fluffle.schemas import UserError
+from fluffle.schemas.criterion import Criterion
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.run_status import MAX_BYTES, RunStatus, glimpse_of
 from fluffle.schemas.spread import CLIENT
@@ -155,6 +157,9 @@ class RunReading:
         reasons = [*now.rejected.items()]  # the most frequent come first
         settings = now.experiment
         left = max(0, settings.experiment.versions - now.version)
+        timeline = timeline_of(ledger)
+        for client in timeline["clients"]:
+            client["name"] = _cut(client["name"])
         found = {
             **{name: getattr(now, name) for name in _AS_THEY_ARE},
             "label": self.label,
@@ -174,7 +179,9 @@ class RunReading:
             "rejected": [[_cut(why, _TEXT), times] for why, times in reasons[:REASONS]],
             "rejected_more": sum(times for _, times in reasons[REASONS:]),
             "staleness": _bars(now.by_staleness),
-            "curves": curves_of(self._evaluated),
+            "mean_staleness": _mean(now.by_staleness),
+            "curves": curves_of(self._evaluated, settings.experiment.best_by),
+            "timeline": timeline,
             "recent": [
                 {
                     name: _cut(value) if isinstance(value, str) else _finite(value)
@@ -226,7 +233,7 @@ class RunReading:
     def _curves_of(self, site: Site, ledger: LedgerReader) -> list[dict[str, Any]]:
         known = self._at_sites.setdefault(site.name, {})
         known |= results_since(ledger, site.name, max(known, default=0))
-        return curves_of(known)[:SITE_METRICS]
+        return curves_of(known, ledger.best_by)[:SITE_METRICS]
 
     def _site_rows(self, live: RunStatus | None) -> list[dict[str, Any]]:
         heard = {one.name: one.heard_at for one in live.present} if live else {}
@@ -273,16 +280,20 @@ def for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
     }
 
 
-def curves_of(evaluated: Mapping[int, tuple[float, Mapping[str, Any]]]) -> list[dict[str, Any]]:
+def curves_of(
+    evaluated: Mapping[int, tuple[float, Mapping[str, Any]]], best_by: str | None = None
+) -> list[dict[str, Any]]:
     """Returns a curve for each metric: ``points`` of (version, seconds into the run, value).
 
-    evaluated: version -> (seconds into the run, metrics).
+    evaluated: version -> (seconds into the run, metrics). best_by: as in the experiment. The
+    metric that decides comes first.
     """
     order = sorted(evaluated.items())
     names = dict.fromkeys(name for _, (_, metrics) in order[-1:] for name in metrics)
     # Metrics that were measured during the whole run come first: those on validation examples.
     usual = (f"{VALIDATION}accuracy", f"{VALIDATION}loss", "accuracy", "loss")
-    first = [name for name in usual if name in names]
+    deciding = [part + name for part in (VALIDATION, "") for name in _deciding(best_by)]
+    first = [name for name in dict.fromkeys([*deciding, *usual]) if name in names]
     others = [n for n in names if n not in first and not n.startswith(CLIENT)]
     curves = []
     for name in [*first, *others][:METRICS]:
@@ -291,12 +302,25 @@ def curves_of(evaluated: Mapping[int, tuple[float, Mapping[str, Any]]]) -> list[
     return curves
 
 
+def _deciding(best_by: str | None) -> tuple[str, ...]:
+    try:
+        return Criterion.of(best_by).names if best_by else ()
+    except ValueError:  # the text has come from a broker, perhaps from a later release
+        return ()
+
+
 def _bars(by_staleness: Mapping[int, UpdateSums]) -> list[int]:
     """Returns the number of updates by staleness. The last bar includes all larger values."""
     bars = [0] * min(BARS, max(by_staleness, default=-1) + 1)
     for staleness, found in by_staleness.items():
         bars[min(staleness, BARS - 1)] += found.updates
     return bars
+
+
+def _mean(by_staleness: Mapping[int, UpdateSums]) -> float | None:
+    updates = sum(found.updates for found in by_staleness.values())
+    total = sum(staleness * found.updates for staleness, found in by_staleness.items())
+    return total / updates if updates else None
 
 
 def _thinned(points: list[Any]) -> list[Any]:
