@@ -20,7 +20,7 @@ ENGINES_WITH_LANES = ("jax",)
 class TrainingTable(PlanTable):
     """The local training of a client."""
 
-    newer = ("steps",)
+    newer = ("steps", "save")
 
     #: The training engine. tensorflow: each thread trains one client at a time. jax: one step
     #: trains several clients together, at most as many as the key ``lanes`` says. auto: fluffle run
@@ -75,6 +75,10 @@ class TrainingTable(PlanTable):
     #: Whether clients keep a state until their next turn. The user's own code returns this state:
     #: an ArrayTask, or an algorithm from a file.
     keep_state: bool | None = None
+    #: What the model's files contain, in the run folder and at sites. all: the whole model.
+    #: trained: no frozen weights; for a PeftModel, its adapter. Default: all, unless the task
+    #: chooses trained, as a language task with LoRA does.
+    save: Literal["all", "trained"] | None = None
 
 
 #: Patterns for the paths of weights, such as "head/*". ``*`` matches any characters, ``/``

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import DEFAULT_ENGINE, ENGINES_WITH_LANES
+from fluffle.worker.engines.model_files import TRAINED
+from fluffle.worker.tasks.named_arrays import readable, write_npz
 from fluffle.worker.training.interface import InitialWeights, LocalTrainer
 
 if TYPE_CHECKING:
@@ -161,6 +163,21 @@ class Engine(ABC):
     @abstractmethod
     def save(self, model: Any, plan: Plan, path: Path) -> None:
         """Write a model to a file that ends in ``suffix``. Raises: UserError, OSError."""
+
+    def save_trained(
+        self, plan: Plan, weights: Tensors, state: Tensors | None, folder: Path, prefix: str = ""
+    ) -> Path:
+        """Write a version without its frozen weights. Returns the new file or folder.
+
+        state: as for ``model``. prefix: the beginning of its name. Raises: UserError, OSError.
+        """
+        path = folder / f"{prefix}{TRAINED}.npz"
+        write_npz(readable({**weights, **(state or {})}), path)
+        return path
+
+    def save_adapter(self, plan: Plan, weights: Tensors, state: Tensors | None, path: Path) -> None:
+        """Write a version as a folder for PEFT. Raises: UserError, OSError."""
+        raise UserError(f"--format peft: {plan.task.name} is no TorchTask.")
 
     def confusion(self, model: Any, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
         """Returns the confusion matrix of these weights, or None.

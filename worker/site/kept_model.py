@@ -3,6 +3,7 @@
 The files are::
 
     RUN_ID/model.keras     for a TorchTask: model.safetensors; for an ArrayTask: model.npz
+                           (``training.save`` gives other names: ``engines/model_files.py``)
     RUN_ID/model.encoding.json    if a reader has encoded the site's table
     RUN_ID/report.txt      for people
     RUN_ID/report.json     the same facts for programs; written last
@@ -26,6 +27,7 @@ from fluffle.schemas.encoding import ENCODING_SUFFIX
 from fluffle.schemas.tensors import model_groups
 from fluffle.worker.data.declared import names_of
 from fluffle.worker.data.origins import any_is_encoded
+from fluffle.worker.engines.model_files import saves_trained
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.site.comparison import Comparison
 from fluffle.worker.site.contribution import Contribution, shown
@@ -45,6 +47,11 @@ _LOADS = {
     "model.keras": 'keras.saving.load_model("model.keras")',
     "model.safetensors": 'model.load_state_dict(safetensors.torch.load_file("model.safetensors"))',
     "model.npz": 'dict(numpy.load("model.npz"))',
+    "adapter": 'peft.PeftModel.from_pretrained(base, "adapter")',
+    "trained.safetensors": (
+        'model.load_state_dict(safetensors.torch.load_file("trained.safetensors"), strict=False)'
+    ),
+    "trained.npz": 'dict(numpy.load("trained.npz"))',
 }
 
 
@@ -96,10 +103,11 @@ class KeptModel:
         with trying_to(f"write the model to {self.folder}"):
             make_folders(self.folder)
             (self.folder / _REPORT).unlink(missing_ok=True)
-            file = trying(task, lambda: self._write(state))
-            with file.open("rb") as written:
-                sync(written.fileno())
-            self._write_encoding(task, file)
+            file = trying(task, lambda: self._write(task, state))
+            for part in filter(Path.is_file, [file, *file.glob("**/*")]):
+                with part.open("rb") as written:
+                    sync(written.fileno())
+            self._write_encoding(task)
             facts = self._facts(file, task, measured)
             lines = _lines(facts, measured.metrics)
             if contribution is not None:
@@ -125,18 +133,20 @@ class KeptModel:
             "metrics": {name: value if math.isfinite(value) else None for name, value in metrics},
         }
 
-    def _write_encoding(self, task: Task, model: Path) -> None:
+    def _write_encoding(self, task: Task) -> None:
         # The check spares other tasks a further reading of their data.
         encoding = encoding_at_site(task, "dataset") if any_is_encoded() else None
         if encoding is not None:
-            replace_file(model.with_suffix(ENCODING_SUFFIX), encoding.as_json())
+            replace_file(self.folder / f"model{ENCODING_SUFFIX}", encoding.as_json())
 
-    def _write(self, state: Tensors | None) -> Path:
+    def _write(self, task: Task, state: Tensors | None) -> Path:
         plan = self._model.plan
         has_own_layers = plan.weights is not None and plan.weights.keep is not None
         is_personal = has_own_layers or plan.training.algorithm == "ditto"
         personal = state if is_personal and state else None
         engine = engine_for(plan)
+        if saves_trained(plan, task):
+            return engine.save_trained(plan, self._weights, personal, self.folder)
         file = self.folder / f"model{engine.suffix}"
         engine.save(engine.model(plan, self._weights, personal), plan, file)
         return file

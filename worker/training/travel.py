@@ -14,7 +14,7 @@ FedPer (arXiv 1912.00818), FedRep (2102.07078) and FedBN (2102.07623) use the gr
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Literal, TypeVar, get_args
 
@@ -22,7 +22,7 @@ import numpy as np
 
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
-from fluffle.schemas.tensors import FROZEN
+from fluffle.schemas.tensors import FROZEN, Array
 
 Key = TypeVar("Key")
 
@@ -37,11 +37,15 @@ class Travel:
     """
 
     def __init__(
-        self, first: Tensors, groups: Mapping[str, Group], wire: Mapping[str, str] | None = None
+        self,
+        first: Tensors,
+        groups: Mapping[str, Group],
+        wire: Mapping[str, str] | None = None,
+        unused: Collection[str] = (),
     ) -> None:
         """first: the whole model at version 0, with the trainable weights first. groups: the group
         of each weight; a tensor without a group is sent. wire: the weights' names in messages, if
-        they differ from those in ``first``.
+        they differ from those in ``first``. unused: frozen weights that may differ.
 
         Raises: UserError if nothing that is trained would be sent.
         """
@@ -51,18 +55,20 @@ class Travel:
             name: self._wire[name] for name in first if groups.get(name, "send") == "send"
         }
         self._kept = [name for name, group in groups.items() if group == "keep"]
-        frozen = [name for name, group in groups.items() if group == "freeze"]
+        self._frozen = [name for name, group in groups.items() if group == "freeze"]
         #: The group of each weight, in the order of the whole model.
         self.groups = [*groups.values()]
         if not any(name.startswith("trainable/") for name in self._sent):
             raise UserError("[weights]: clients would send no trainable weight")
-        self._hash = None
-        if frozen:
-            digest = hashlib.sha256()
-            for name in frozen:
-                digest.update(f"{self._wire[name]}\n".encode())
-                digest.update(np.ravel(first[name]).view(np.uint8).data)
-            self._hash = np.frombuffer(digest.digest(), np.uint8)
+        compared = [name for name in self._frozen if name not in unused]
+        self._hash = self._hash_of(compared) if self._frozen else None
+
+    def _hash_of(self, names: Sequence[str]) -> Array:
+        digest = hashlib.sha256()
+        for name in names:
+            digest.update(f"{self._wire[name]}\n".encode())
+            digest.update(np.ravel(self._first[name]).view(np.uint8).data)
+        return np.frombuffer(digest.digest(), np.uint8)
 
     @property
     def keeps(self) -> bool:
@@ -88,11 +94,15 @@ class Travel:
             if name not in base:
                 raise ValueError(f"these weights do not fit the model: {name} is missing")
         if self._hash is not None and not np.array_equal(base[FROZEN], self._hash):
-            raise UserError(
-                "the frozen weights in this process are not the same as in version 0. model() "
-                "must build the same frozen weights everywhere: from the same file, with the "
-                "same release of Keras or PyTorch."
-            )
+            # In runs of 0.3.0, the hash includes the unused weights.
+            if not np.array_equal(base[FROZEN], self._hash_of(self._frozen)):
+                raise UserError(
+                    "the frozen weights in this process are not the same as in version 0. model() "
+                    "must build the same frozen weights everywhere: from the same file, with the "
+                    "same release of Keras or PyTorch. If a script makes the model, set a seed "
+                    "before that."
+                )
+            self._hash = base[FROZEN].copy()
         whole = {}
         for name, wire in self._wire.items():
             if name in self._sent:

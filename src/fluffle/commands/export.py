@@ -21,7 +21,8 @@ def export(
 ) -> None:
     """Write a run's model for Keras, TensorFlow, PyTorch or NumPy, or its metrics as a table.
 
-    kind: Weights as keras, saved_model, safetensors (PyTorch) or npz; metrics as csv or jsonl.
+    kind: Weights as keras, saved_model, safetensors (PyTorch), peft (an adapter) or npz; metrics as
+        csv or jsonl.
     version: The version: last, best (the best evaluated version) or a number.
     out: Output path. Default: in the run folder, such as model.keras.
     client: Export this client's own model. Only for runs in which clients keep weights
@@ -31,7 +32,7 @@ def export(
     from fluffle.results import export as exports
     from fluffle.results.model import Places
 
-    if kind in ("keras", "saved_model", "safetensors"):
+    if kind in ("keras", "saved_model", "safetensors", "peft"):
         options.use_task(task, data, 1)
     places = Places(data=data, accept_changes=task is not None)
     with written_by(to_stderr):  # stdout contains only the path

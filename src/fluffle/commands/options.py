@@ -32,7 +32,7 @@ file: The experiment file (TOML), or the name of a built-in experiment, for exam
 folder: A run folder.
 helper: Include a user for the helper of secure aggregation.
 initial: Weights of version 0: a Keras model (.keras), a state_dict of PyTorch (.safetensors, .pt),
-    a .npz of `fluffle export`, or a file from a run's weights folder.
+    an adapter of PEFT, a .npz of `fluffle export`, or a file from a run's weights folder.
 json: Print the result as one JSON object on stdout.
 metrics_address: The address for metrics. 0.0.0.0: every machine can connect. `::`: also over IPv6.
 metrics_port: Serve Prometheus metrics on this port. 0: any free port.

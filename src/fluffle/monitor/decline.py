@@ -8,6 +8,7 @@ from typing import Any
 
 from fluffle.aggregator.ledger.facts.decline import MISLEADS, Decline
 from fluffle.base.invocation import to_paste
+from fluffle.worker.engines.model_files import saved_model
 
 
 def decline_in(summary: Mapping[str, Any]) -> Decline | None:
@@ -26,7 +27,4 @@ def decline_warning(decline: Decline | None, folder: Path) -> str | None:
 
 def best_model(folder: Path) -> str:
     """Returns the path of the best model's file, or the command that writes this file."""
-    for path in (folder / "best.keras", folder / "best.safetensors", folder / "best.npz"):
-        if path.exists():
-            return str(path)
-    return to_paste("export", folder, "--version", "best")
+    return str(saved_model(folder, best=True) or to_paste("export", folder, "--version", "best"))

@@ -31,6 +31,7 @@ from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
 from fluffle.monitor.participation import participation_rows
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import CLIENT, GLOBAL, OF_SITES, PERSONAL
+from fluffle.worker.engines.model_files import saved_model
 
 _log = logging.getLogger(__name__)
 
@@ -198,7 +199,6 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
     lost = f"{rejected} rejected, {summary['dropouts']} dropouts, {summary['failures']} failures"
     peak = summary.get("peak_rss_mb")  # only the process that worked on the run has measured it
     kept = summary.get("kept_updates")
-    made = [folder / name for name in ("model.keras", "model.safetensors", "model.npz")]
     rows = [
         ("status", with_detail(summary)),
         ("versions", str(summary["versions"])),
@@ -217,7 +217,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         *_privacy(summary.get("privacy")),
         ("kept updates", f"{kept} updates, {human_bytes(summary['kept_bytes'])}" if kept else None),
         ("run folder", str(folder)),
-        ("model", next((str(path) for path in made if path.exists()), to_paste("export", folder))),
+        ("model", str(saved_model(folder) or to_paste("export", folder))),
         ("report", to_paste("report", folder)),
     ]
     print_in_two_columns(console, rows)

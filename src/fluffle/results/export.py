@@ -40,6 +40,7 @@ from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.provenance import ExampleFacts
 from fluffle.schemas.tensors import model_groups
+from fluffle.worker.engines.model_files import ADAPTER, ADAPTER_CONFIG, BEST, saves_trained
 from fluffle.worker.services.client_state import STATES, ClientStates
 from fluffle.worker.tasks.named_arrays import readable, write_npz
 
@@ -51,13 +52,14 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-Format = Literal["keras", "saved_model", "safetensors", "npz", "csv", "jsonl"]
+Format = Literal["keras", "saved_model", "safetensors", "peft", "npz", "csv", "jsonl"]
 #: The last version's confusion matrix, saved with its model's file for the report.
 CONFUSION = "confusion.json"
 _SUFFIX = {
     "keras": ".keras",
     "saved_model": ".savedmodel",
     "safetensors": ".safetensors",
+    "peft": "-adapter",
     "npz": ".npz",
 }
 
@@ -109,14 +111,17 @@ def export(
             state = None if client is None else state_of(ledger, client)
             name = {"last": "model", "best": "best"}.get(version, f"version-{version}")
             name += "" if client is None else f"-of-client-{client}"
-            path = out or folder / f"{name}{_SUFFIX[kind]}"
+            name += _SUFFIX[kind]
+            path = out or folder / (ADAPTER if name == "model-adapter" else name)
             if kind == "npz":
                 write = partial(_write_npz, weights=weights, state=state)
             else:
                 write = partial(
                     _write_model, kind=kind, weights=weights, state=state, places=places
                 )
-    if out is not None:
+    if out is not None and kind == "peft":
+        _may_be_adapter(out)
+    elif out is not None:
         may_replace(out, [_SUFFIX.get(kind, f".{kind}")], "--out")
     with trying_to(f"write {path}"):
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -126,6 +131,15 @@ def export(
             _write_names(path, facts)
             _write_encoding(path, facts.encoding if facts else None)
     return path
+
+
+def _may_be_adapter(folder: Path) -> None:
+    is_free = folder.is_dir() and not any(folder.iterdir())
+    if folder.exists() and not is_free and not (folder / ADAPTER_CONFIG).exists():
+        raise UserError(
+            f"--out {folder} already exists and is not the folder of an adapter. Choose another "
+            "name. Nothing was changed."
+        )
 
 
 def _say_where_test_is_missing(rows: Sequence[dict[str, Any]]) -> None:
@@ -166,8 +180,8 @@ def read_weights(ledger: LedgerReader, version: str) -> Weights:
 
 def save_models(folder: Path, code: Path | None = None) -> None:
     """At the end of a run, save the last version as ``model.keras`` and the best as ``best.keras``.
-    The files of a TorchTask end in ``.safetensors``, and those of an ArrayTask in ``.npz``. If
-    saving fails, only log the reason.
+    The files of a TorchTask end in ``.safetensors``, and those of an ArrayTask in ``.npz``. With
+    ``training.save``, they have other names. If saving fails, only log the reason.
 
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
@@ -184,12 +198,16 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         write = partial(_write_version, engine, plan)
         last_file = folder / f"model{engine.suffix}"
         best_file = folder / f"best{engine.suffix}"
-        trying(task, lambda: write(last_file, last))
+        is_whole = not saves_trained(plan, task)
+        if is_whole:
+            trying(task, lambda: write(last_file, last))
+        else:
+            trying(task, lambda: _write_trained(engine, plan, last, best))
         _write_names(last_file, last_stage(folder).data.of_model, task)
         _write_encoding(last_file, encoding_of_run(folder, plan, task))
-        if best is not None and best.version == last.version:
+        if is_whole and best is not None and best.version == last.version:
             shutil.copyfile(last_file, best_file)
-        elif best is not None:
+        elif is_whole and best is not None:
             trying(task, lambda: write(best_file, best))
     except (UserError, OSError) as error:
         _log.warning("The model was not saved as a file: %s", error)
@@ -272,6 +290,14 @@ def _write_version(engine: Engine, plan: Plan, path: Path, weights: Weights) -> 
         _write_counts(engine.confusion(model, plan, weights.tensors), weights)
 
 
+def _write_trained(engine: Engine, plan: Plan, last: Weights, best: Weights | None) -> None:
+    engine.save_trained(plan, last.tensors, None, last.folder)
+    if best is not None:
+        engine.save_trained(plan, best.tensors, None, best.folder, BEST)
+    model = engine.model(plan, last.tensors) if engine.uses_keras else None
+    _write_counts(engine.confusion(model, plan, last.tensors), last)
+
+
 def _write_model(
     path: Path, kind: str, weights: Weights, state: Tensors | None, places: Places
 ) -> None:
@@ -286,12 +312,16 @@ def _write_model(
     with plan_of_run(weights.folder, places) as plan:
         engine = engine_of_run(weights.folder, plan)
         is_torch = engine.suffix == _SUFFIX["safetensors"]
-        if is_torch != (kind == "safetensors"):
-            has = "a PyTorch model. Use --format safetensors" if is_torch else "no TorchTask"
+        if is_torch != (kind in ("safetensors", "peft")):
+            usual = "peft" if (weights.folder / ADAPTER).is_dir() else "safetensors"
+            has = f"a PyTorch model. Use --format {usual}" if is_torch else "no TorchTask"
             raise UserError(f"--format {kind}: the run in {weights.folder} has {has}.")
         task = task_of(plan)
         if is_torch:
-            engine.save(engine.model(plan, weights.tensors, state), plan, path)
+            if kind == "peft":
+                engine.save_adapter(plan, weights.tensors, state, path)
+            else:
+                engine.save(engine.model(plan, weights.tensors, state), plan, path)
             _write_names(path, last_stage(weights.folder).data.of_model, task)
             _write_encoding(path, encoding_of_run(weights.folder, plan, task))
             return

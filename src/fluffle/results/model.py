@@ -29,6 +29,7 @@ from fluffle.plugins.user_code import HERE, forget_changed
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import Stage
+from fluffle.worker.engines.model_files import saved_model
 
 if TYPE_CHECKING:
     import keras
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
     from fluffle.worker.tasks.task import Task
 
 _log = logging.getLogger(__name__)
+
+#: What loads a PyTorch model's file, by its ending. An adapter is a folder.
+_LOADERS = {".safetensors": "load_state_dict", "": "PeftModel.from_pretrained"}
 
 
 @dataclass(frozen=True)
@@ -142,11 +146,11 @@ def engine_of_run(folder: Path, plan: Plan) -> Engine:
     try:
         own = engine_of_class(task_class(plan.task.name, plan.code))
     except UserError as error:
-        saved = folder / "model.safetensors"
-        if saved.exists():
+        saved = saved_model(folder)
+        if saved is not None and saved.suffix in _LOADERS:
             raise UserError(
                 f"the run's model cannot be built, because {error}. The last version is in "
-                f"{saved}, for load_state_dict."
+                f"{saved}, for {_LOADERS[saved.suffix]}."
             ) from error
         own = None
     return own or engine_of(plan.training)

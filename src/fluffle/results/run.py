@@ -207,6 +207,26 @@ class Run:
         with self._plan() as plan:
             return predictions(self.folder, plan, self._places, tensors, table)
 
+    def export(
+        self,
+        format: str,
+        version: int | str = "last",
+        *,
+        client: int | str | None = None,
+        out: str | Path | None = None,
+    ) -> Path:
+        """Write a model or the metrics, as ``fluffle export`` does; returns the path.
+
+        format: "keras", "saved_model", "safetensors", "peft", "npz", "csv" or "jsonl". client: the
+        client whose own model is written. Raises: UserError.
+        """
+        from fluffle.results.export import export
+
+        whose = None if client is None else str(client)
+        path = None if out is None else Path(out)
+        with as_python_warnings(), as_registered(_TASKS.get(self)):
+            return export(self.folder, format, str(version), path, whose, self._places)
+
     @property
     def _places(self) -> Places:
         return Places(self.code, self._data, self._accept_changes)

@@ -26,6 +26,7 @@ from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.codec import unpack
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
+from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.tasks.named_arrays import (
     STATE_DICT_FILES,
     as_tensor,
@@ -46,9 +47,11 @@ def initial_weights(path: Path, experiment: Experiment, code: Path | None = None
 
     code: as for ``fitted``. Raises: UserError if the file cannot be read, or if nothing fits.
     """
-    if not path.is_file():
+    if path.is_dir() and not names_adapter(path):
+        raise UserError(f"--initial: {path} is a folder, but no adapter of PEFT. Name a file.")
+    if not path.exists():
         raise UserError(f"--initial: there is no file {path}")
-    if path.suffix in (".keras", *STATE_DICT_FILES):
+    if names_adapter(path) or path.suffix in (".keras", *STATE_DICT_FILES):
         return _from_framework(path, experiment, code or usual_code())
     if path.suffix == ".h5":
         raise UserError(

@@ -17,7 +17,8 @@ from fluffle.base.logs import as_python_warnings
 from fluffle.base.memory import release_memory
 from fluffle.results.heatmap import describe
 from fluffle.runner.placement import Placement
-from fluffle.schemas import Plan, Tensors, transforms
+from fluffle.schemas import Experiment, Plan, Tensors, UserError, transforms
+from fluffle.schemas.tensors import FROZEN
 
 if TYPE_CHECKING:
     from fluffle.aggregator.run_context import RunContext
@@ -162,7 +163,44 @@ def checked(
         run = replace(run, initial=fitted(initial, experiment, code))
         engine.free_models()  # other processes may train
         check_began_with(run)
+    _check_frozen(run)
     return run, placement
+
+
+def _check_frozen(run: RunContext) -> None:
+    """Raises: UserError if a run would continue with other frozen weights. Its first training would
+    notice them, too, but the folder has changed by then.
+    """
+    from fluffle.aggregator.ledger.provenance import change_of
+    from fluffle.aggregator.ledger.view import opened, recorded
+    from fluffle.results.export import read_weights
+    from fluffle.worker.engines.registry import engine_for
+
+    meta = recorded(run.folder)
+    if "experiment" not in meta or change_of(run, meta):  # a change has its own message
+        return
+    try:
+        with opened(run.folder) as ledger:
+            last = read_weights(ledger, "last")
+    except UserError:  # the start repairs or reports a damaged folder
+        return
+    began = last.experiment
+    is_over = meta.get("status") == "finished" and began.experiment == run.experiment.experiment
+    if is_over or FROZEN not in last.tensors or _builds_other_model(began, run.experiment):
+        return
+    plan = Plan.of(run.experiment, "delta", code=run.code)
+    engine = engine_for(plan)
+    try:
+        engine.model(plan, last.tensors)
+    except UserError as error:
+        raise UserError(f"The run in {run.folder} cannot continue: {error}") from None
+    engine.free_models()
+
+
+def _builds_other_model(began: Experiment, now: Experiment) -> bool:
+    """The start then says which key differs."""
+    before, after = ((one.task, one.weights, one.experiment.seed) for one in (began, now))
+    return before != after
 
 
 def expect_run_in(folder: Path | None) -> None:

@@ -14,6 +14,7 @@ from fluffle.schemas import Experiment, Plan, Tensors
 from fluffle.schemas.provenance import Trial
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, Engine, of_other_framework
+from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.tasks.named_arrays import STATE_DICT_FILES
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.task import Task
@@ -119,13 +120,25 @@ class TorchEngine(Engine):
         """Write the model's ``state_dict`` as a safetensors file. Raises: UserError, OSError."""
         from fluffle.worker.engines.torch.files import save
 
-        save(model, path)
+        save(model.state_dict(), path)
+
+    def save_trained(
+        self, plan: Plan, weights: Tensors, state: Tensors | None, folder: Path, prefix: str = ""
+    ) -> Path:
+        from fluffle.worker.engines.torch.files import save_trained
+
+        return save_trained(plan, weights, state, folder, prefix)
+
+    def save_adapter(self, plan: Plan, weights: Tensors, state: Tensors | None, path: Path) -> None:
+        from fluffle.worker.engines.torch.files import save_adapter
+
+        save_adapter(plan, weights, state, path)
 
     def confusion(self, model: None, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
         return self.make_trainer(plan).confusion(weights)
 
     def initial(self, plan: Plan, path: Path) -> InitialWeights:
-        if path.suffix not in STATE_DICT_FILES:
+        if path.suffix not in STATE_DICT_FILES and not names_adapter(path):
             raise of_other_framework(plan, path, "a state_dict (.safetensors or .pt)")
         return _from_state_dict(plan, path)
 

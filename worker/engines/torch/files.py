@@ -1,7 +1,8 @@
-"""A version as an ``nn.Module`` or a safetensors file, and version 0 from a ``state_dict``."""
+"""A version as an ``nn.Module``, a safetensors file or an adapter, and version 0 from these."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -13,12 +14,16 @@ from torch import nn
 from fluffle.base.errors import describe
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import Array, dtype_name, is_float, misfit, spec
-from fluffle.worker.engines.torch.weights import Weights, new_model
+from fluffle.worker.engines.model_files import ADAPTER, TRAINED
+from fluffle.worker.engines.torch import adapters
+from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
 from fluffle.worker.tasks.named_arrays import as_tensor, copied_arrays, own_array
-from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.algorithms.registry import own_model
 from fluffle.worker.training.interface import InitialWeights
+
+_log = logging.getLogger(__name__)
 
 #: The keys under which training scripts usually keep the ``state_dict`` in a checkpoint.
 _IN_CHECKPOINT = ("state_dict", "model_state_dict", "model")
@@ -26,6 +31,10 @@ _IN_CHECKPOINT = ("state_dict", "model_state_dict", "model")
 
 def model_with(plan: Plan, sent: Tensors, state: Tensors | None) -> nn.Module:
     """As ``TorchEngine.model``."""
+    return _loaded(plan, sent, state)[0]
+
+
+def _loaded(plan: Plan, sent: Tensors, state: Tensors | None) -> tuple[nn.Module, Weights]:
     model, weights = _built(plan)
     if state is not None:
         sent = own_model(plan, state) or sent
@@ -33,16 +42,68 @@ def model_with(plan: Plan, sent: Tensors, state: Tensors | None) -> nn.Module:
     if wrong := misfit(spec(whole), weights.spec):
         raise ValueError(f"these weights do not fit the model of {plan.task.name}: {wrong}")
     weights.load(whole)
-    return model.eval()
+    return model.eval(), weights
 
 
-def save(model: nn.Module, path: Path) -> None:
-    """As ``TorchEngine.save``. A tied weight is written under each of its keys, because
+def save_trained(
+    plan: Plan, sent: Tensors, state: Tensors | None, folder: Path, prefix: str
+) -> Path:
+    """As ``Engine.save_trained``."""
+    model, weights = trying(load_task(plan), lambda: _loaded(plan, sent, state))
+    if adapters.is_adapted(model):
+        path = folder / f"{prefix}{ADAPTER}"
+        _write_adapter(model, weights, path)
+    else:
+        path = folder / f"{prefix}{TRAINED}.safetensors"
+        save(_trained(model, weights), path)
+    return path
+
+
+def save_adapter(plan: Plan, sent: Tensors, state: Tensors | None, path: Path) -> None:
+    """As ``Engine.save_adapter``."""
+    model, weights = trying(load_task(plan), lambda: _loaded(plan, sent, state))
+    if not adapters.is_adapted(model):
+        raise UserError(
+            f"--format peft: the run's model is a {type(model).__name__}, and no PeftModel. Use "
+            "--format safetensors."
+        )
+    _write_adapter(model, weights, path)
+
+
+def _trained(model: nn.Module, weights: Weights) -> dict[str, torch.Tensor]:
+    """Returns the part of the ``state_dict`` that is not frozen, without unchanged buffers."""
+    now = weights.read()
+    names = {
+        name
+        for name, group in weights.groups.items()
+        if group != "freeze"
+        if name.startswith("trainable/") or not np.array_equal(now[name], weights.first[name])
+    }
+    return {key: one for key, one in model.state_dict().items() if weights.names.get(key) in names}
+
+
+def _write_adapter(model: nn.Module, weights: Weights, folder: Path) -> None:
+    adapters.write(model, folder)
+    saved = adapters.adapter_keys(model)
+    others = {key: one for key, one in _trained(model, weights).items() if key not in saved}
+    file = folder / f"{TRAINED}.safetensors"
+    file.unlink(missing_ok=True)
+    if others:
+        save(others, file)
+        _log.warning(
+            f"Training has changed {next(iter(others))}, which is not a part of the adapter. "
+            f"Load {file}, too, with load_state_dict(…, strict=False). Or name such layers in "
+            "modules_to_save."
+        )
+
+
+def save(state: Mapping[str, torch.Tensor], path: Path) -> None:
+    """Write a ``state_dict``. A tied weight is written under each of its keys, because
     ``load_state_dict`` asks for all of them.
     """
     tensors = {}
     storages = set()
-    for key, tensor in model.state_dict().items():
+    for key, tensor in state.items():
         storage = tensor.untyped_storage().data_ptr()
         # The library refuses shared memory. A copy of the others would be a second model.
         own = tensor.clone() if storage in storages else tensor
@@ -64,15 +125,37 @@ def save(model: nn.Module, path: Path) -> None:
 
 
 def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
-    """Returns version 0 with the weights of a ``state_dict`` that fit the task's model. The others,
-    such as a last layer for other classes, come from the task. Raises: UserError.
+    """Returns version 0 with the weights of a ``state_dict`` or an adapter that fit the task's
+    model. The others, such as a last layer for other classes, come from the task. Raises:
+    UserError.
     """
-    theirs = copied_arrays(_read(source) if isinstance(source, Path) else source, "the state_dict")
-    _, weights = _built(plan)
+    file = source if isinstance(source, Path) else None
+    is_folder = file is not None and file.is_dir()
+    if file is not None and is_folder:
+        file = adapters.file_in(file)
+    given: Any = source if file is None else _read(file)
+    theirs = copied_arrays(given, "the state_dict")
+    model, weights = _built(plan)
+    if adapters.is_adapted(model) and adapters.is_adapter(model, theirs, file):
+        state, said = adapters.as_state_dict(model, given, file)
+        found = _fitting(plan, weights, copied_arrays(state, "the adapter"), is_whole=False)
+        return InitialWeights(found.tensors, [*said, *found.said])
+    if is_folder:
+        raise UserError(
+            f"{source} is an adapter, but the task's model is no PeftModel. Give the task the "
+            "same LoRA, or merge the adapter into the model."
+        )
+    return _fitting(plan, weights, theirs, is_whole=True)
+
+
+def _fitting(plan: Plan, weights: Weights, theirs: Tensors, is_whole: bool) -> InitialWeights:
+    """is_whole: whether ``theirs`` should have the frozen weights and the buffers, too."""
     whole = dict(weights.first)
     taken = set()
     reasons: dict[str, str] = {}
     for key, name in weights.names.items():
+        if not (is_whole or key in theirs or name.startswith("trainable/")):
+            continue
         ours = own_array(name, whole[name])
         if why := _misfit(theirs.get(key), ours):
             reasons.setdefault(name, f"{key}: the task's weight is used, because {why}")
@@ -104,7 +187,7 @@ def _built(plan: Plan) -> tuple[nn.Module, Weights]:
     task = load_task(plan)
     assert isinstance(task, TorchTask)
     model = new_model(task, plan.seed)
-    return model, Weights(model, plan.weights, torch.device("cpu"))
+    return model, Weights(model, plan.weights, torch.device("cpu"), unused_keys(task, model))
 
 
 def _misfit(theirs: Array | None, ours: Array) -> str:

@@ -30,7 +30,7 @@ from fluffle.worker.engines.torch.order import Order
 from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.remedies import naming_remedies
 from fluffle.worker.engines.torch.tensors import array_of
-from fluffle.worker.engines.torch.weights import Weights, new_model
+from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
 from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.registry import trying
@@ -57,7 +57,9 @@ class TorchTrainer(ModelTrainer):
         super().__init__(plan)
         _check_algorithm(plan, self._algorithm)
         self.model = new_model(self.task, plan.seed)
-        self.weights = Weights(self.model, plan.weights, device())
+        self.weights = Weights(
+            self.model, plan.weights, device(), unused_keys(self.task, self.model)
+        )
         move_members(self.task, device())
         self.objective = Objective(self.task, self.model, device())
         self._travel = self.weights.travel

@@ -11,7 +11,7 @@ the layers' plain attributes.
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from itertools import chain, product
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import DTYPES, is_bounded, spec
 from fluffle.worker.engines.torch import process
+from fluffle.worker.engines.torch.adapters import replaced_keys
 from fluffle.worker.engines.torch.batches import Batches, Way
 from fluffle.worker.engines.torch.copies import arrays_of, assign
 from fluffle.worker.engines.torch.members import move_members
@@ -34,7 +35,7 @@ from fluffle.worker.engines.torch.remedies import remedy_for
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.ways import first_working, ways_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
-from fluffle.worker.tasks.torch.task import TorchTask
+from fluffle.worker.tasks.torch.task import TorchTask, has_module
 from fluffle.worker.torch_internals import buffers_of
 from fluffle.worker.training.travel import Group, Travel, grouped
 
@@ -55,6 +56,13 @@ def new_model(task: TorchTask, seed: int) -> nn.Module:
         _make_lazy_weights(task, model, seed)
     note_model(model)
     return model
+
+
+def unused_keys(task: TorchTask, model: nn.Module) -> list[str]:
+    """Returns the keys of frozen weights that have no effect, and that may differ in each start of
+    a script: PEFT keeps the random head that it has replaced.
+    """
+    return replaced_keys(model) if has_module(task) else []
 
 
 def _make_lazy_weights(task: TorchTask, model: nn.Module, seed: int) -> None:
@@ -115,8 +123,17 @@ class _Place(NamedTuple):
 class Weights:
     """The weights of one model. A *whole* model has all of them by their names in messages."""
 
-    def __init__(self, model: nn.Module, table: WeightsTable | None, device: torch.device) -> None:
-        """Freeze what the table says, and move the model to the device. Raises: UserError."""
+    def __init__(
+        self,
+        model: nn.Module,
+        table: WeightsTable | None,
+        device: torch.device,
+        unused: Collection[str] = (),
+    ) -> None:
+        """Freeze what the table says, and move the model to the device. Raises: UserError.
+
+        unused: the result of ``unused_keys``.
+        """
         state = model.state_dict(keep_vars=True)
         _check_state(state)
         in_state = {id(tensor) for tensor in state.values()}
@@ -152,7 +169,8 @@ class Weights:
         #: The whole model at version 0.
         self.first = self.read()
         self.spec = spec(self.first)
-        self.travel = Travel(self.first, self.groups)
+        used = {name for key, name in self.names.items() if key not in unused}
+        self.travel = Travel(self.first, self.groups, unused=self.groups.keys() - used)
         self._model = model
         _move(model, device)
         self._unsent_values = [place.tensor.clone() for place in self._unsent]

@@ -41,11 +41,12 @@ Precision = Literal["bfloat16", "float16"]
 
 @dataclass(frozen=True)
 class Loading:
-    """What a task says about its items and its batches. ``torch_task`` explains the fields."""
+    """What a task says about its items, batches and files. ``TorchTask`` explains the fields."""
 
     label: Place | None = None
     sampler: Any = None
     drop_last: bool = False
+    save: str = "all"
 
 
 class TorchTask(Task):
@@ -58,7 +59,7 @@ class TorchTask(Task):
     "natural"``.
 
     ``label``, ``sampler`` and ``drop_last`` of ``torch_task`` are arguments of the class:
-    ``class Scans(TorchTask, label="mask")``.
+    ``class Scans(TorchTask, label="mask")``. So is ``save``, the default of ``training.save``.
     """
 
     #: ``loss(outputs, y)``, such as ``nn.MSELoss()``. None: the cross-entropy of logits.
@@ -70,6 +71,8 @@ class TorchTask(Task):
     #: The dtype in which ``torch.autocast`` computes. With float16, the loss is scaled.
     mixed_precision: Precision | None = None
     _fluffle_loading: ClassVar[Loading] = Loading()
+    #: Whether the model was made before the run, so that the run's seed has not drawn its weights.
+    _fluffle_has_module: ClassVar[bool] = False
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         """These are no attributes, because a task may use names such as ``label`` for itself."""
@@ -80,6 +83,8 @@ class TorchTask(Task):
                 "label must be a position in an item, such as 1, or the name of a key or an "
                 "attribute"
             )
+        if own.get("save", "all") not in ("all", "trained"):
+            raise UserError(f"save = {own['save']!r} must be 'all' or 'trained'")
         if own:
             cls._fluffle_loading = replace(cls._fluffle_loading, **own)
 
@@ -187,6 +192,11 @@ def loading_of(task: TorchTask) -> Loading:
     return task._fluffle_loading
 
 
+def has_module(task: TorchTask) -> bool:
+    """Returns whether ``torch_task`` got a module, and not a function that makes one."""
+    return task._fluffle_has_module
+
+
 def part_read(task: TorchTask, part: str) -> Part:
     """Returns what the method with this name has returned. The method is called only once."""
     if part not in task._parts:
@@ -262,6 +272,7 @@ def torch_task(
         "test": lambda self: test,
         "metrics": metrics,
         "mixed_precision": mixed_precision,
+        "_fluffle_has_module": is_module(model),
         GIVEN: described(model, loss, mixed_precision, loading),
     }
     own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}

@@ -1,0 +1,41 @@
+"""The names of the model's files in the folder of a run or a site, and what they contain."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fluffle.schemas import Plan
+    from fluffle.worker.tasks.task import Task
+
+#: With ``training.save = "trained"``: the folder of a ``PeftModel``, and the stem of other files.
+ADAPTER = "adapter"
+TRAINED = "trained"
+#: The beginning of these names for the best version.
+BEST = "best-"
+_SUFFIXES = (".keras", ".safetensors", ".npz")
+#: What PEFT writes into an adapter's folder: the settings, and one of the files with weights.
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_FILES = ("adapter_model.safetensors", "adapter_model.bin")
+
+
+def names_adapter(path: Path) -> bool:
+    """Returns whether this is the folder of an adapter, or its file."""
+    return path.name in ADAPTER_FILES or (path / ADAPTER_CONFIG).is_file()
+
+
+def saves_trained(plan: Plan, task: Task) -> bool:
+    """Returns whether the model's files leave out the frozen weights."""
+    from fluffle.worker.tasks.torch.task import TorchTask, loading_of
+
+    of_task = loading_of(task).save if isinstance(task, TorchTask) else None
+    return (plan.training.save or of_task) == "trained"
+
+
+def saved_model(folder: Path, best: bool = False) -> Path | None:
+    """Returns the file or the folder of the last or the best version, if there is one."""
+    prefix = BEST if best else ""
+    stems = (prefix + TRAINED, "best" if best else "model")
+    names = [prefix + ADAPTER, *(stem + suffix for stem in stems for suffix in _SUFFIXES)]
+    return next((folder / name for name in names if (folder / name).exists()), None)

@@ -1,0 +1,170 @@
+"""Writes and reads the adapter of a ``PeftModel``, with the functions of PEFT."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from torch import nn
+
+from fluffle.base.errors import describe
+from fluffle.schemas import UserError
+from fluffle.worker.engines.model_files import ADAPTER_CONFIG, ADAPTER_FILES
+
+#: With other values of these settings, the same weights would compute something else.
+_SETTINGS = (
+    *("peft_type", "r", "rank_pattern", "lora_alpha", "alpha_pattern", "use_rslora", "use_dora"),
+)
+
+State = dict[str, torch.Tensor]
+
+
+def is_adapted(model: nn.Module) -> bool:
+    """Returns whether this is a ``PeftModel``. Does not import PEFT."""
+    return "peft" in sys.modules and isinstance(model, sys.modules["peft"].PeftModel)
+
+
+def replaced_keys(model: nn.Module) -> list[str]:
+    """Returns the keys of the layers that ``modules_to_save`` has replaced with trained copies.
+    The model does not use them.
+    """
+    if "peft" not in sys.modules:
+        return []
+    from peft.utils import ModulesToSaveWrapper
+
+    return [
+        f"{path}.original_module.{key}"
+        for path, layer in model.named_modules()
+        if isinstance(layer, ModulesToSaveWrapper) and not layer.disable_adapters
+        if any(name in layer.modules_to_save for name in layer.active_adapters)
+        for key in layer.original_module.state_dict()
+    ]
+
+
+def adapter_keys(model: Any) -> set[str]:
+    """Returns the keys of the ``state_dict`` whose values the adapter's files have."""
+    places = {
+        tensor.data_ptr() for name in model.peft_config for tensor in _state(model, name).values()
+    }
+    return {
+        key
+        for key, tensor in model.state_dict().items()
+        # PEFT stores the outputs of a prompt's encoder.
+        if tensor.data_ptr() in places or key.startswith("prompt_encoder.")
+    }
+
+
+def _state(model: Any, name: str) -> State:
+    from peft import get_peft_model_state_dict
+
+    state: State = get_peft_model_state_dict(model, adapter_name=name, save_embedding_layers=False)
+    return state
+
+
+def write(model: Any, folder: Path) -> None:
+    """Write the adapter. Other files in the folder stay. Raises: OSError."""
+    from safetensors import SafetensorError
+
+    with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as temporary:
+        written = Path(temporary)
+        try:
+            # By default, PEFT asks the hub about the base, and may add the base's embeddings.
+            model.save_pretrained(temporary, save_embedding_layers=False)
+        except SafetensorError as error:
+            raise OSError(str(error)) from error
+        first, *others = model.peft_config
+        if not others and (written / first).is_dir():  # an adapter with a name of its own
+            written /= first
+        for config in list(written.rglob(ADAPTER_CONFIG)):
+            place = folder / config.parent.relative_to(written)
+            place.mkdir(parents=True, exist_ok=True)
+            weights = config.with_name(ADAPTER_FILES[0])
+            weights.chmod(config.stat().st_mode)  # safetensors lets only the owner read its files
+            weights.replace(place / weights.name)
+            config.replace(place / config.name)
+
+
+def file_in(folder: Path) -> Path:
+    """Returns the file with the weights of the adapter in this folder. Raises: UserError."""
+    for name in ADAPTER_FILES:
+        if (folder / name).is_file():
+            return folder / name
+    raise UserError(f"{folder} has no {ADAPTER_FILES[0]}. Name a file with weights.")
+
+
+def is_adapter(model: Any, keys: Collection[str], file: Path | None) -> bool:
+    """Returns whether these weights are an adapter, and not a ``state_dict`` of this model."""
+    only_of_adapter = _state(model, model.active_adapter).keys() - model.state_dict().keys()
+    return (file is not None and file.name in ADAPTER_FILES) or not only_of_adapter.isdisjoint(keys)
+
+
+def as_state_dict(
+    model: Any, adapter: Mapping[str, Any], file: Path | None
+) -> tuple[State, list[str]]:
+    """Returns an adapter's weights by the keys of the model's ``state_dict``, and a line for each
+    weight of the model's adapter that it lacks. Raises: UserError if the adapters differ.
+    """
+    from peft import set_peft_model_state_dict
+
+    name = model.active_adapter
+    theirs = {key: torch.as_tensor(value) for key, value in adapter.items()}
+    ours = _state(model, name)
+    if file is not None and file.name in ADAPTER_FILES:
+        _check_settings(model.peft_config[name], file.with_name(ADAPTER_CONFIG))
+    _check_layers(ours, theirs, getattr(model.base_model, "prefix", "prompt_embeddings"))
+    fitting = {key: theirs[key] for key in ours if _shape(theirs, key) == _shape(ours, key)}
+    said = [
+        f"{key}: the task's weight is used, because the adapter has none of this shape"
+        for key in ours
+        if key not in fitting
+    ]
+    state = model.state_dict()
+    before = {key: state[key].clone() for key in adapter_keys(model)}
+    try:
+        set_peft_model_state_dict(model, ours | fitting, adapter_name=name)
+        found = {key: state[key].clone() for key in before}
+    finally:  # the caller compares frozen weights, and other models may share them
+        model.load_state_dict(before, strict=False)
+    return found | {key: value for key, value in theirs.items() if key not in ours}, said
+
+
+def _shape(state: State, key: str) -> tuple[int, ...] | None:
+    return tuple(state[key].shape) if key in state else None
+
+
+def _check_settings(config: Any, file: Path) -> None:
+    try:
+        theirs = dict(json.loads(file.read_bytes()))
+    except FileNotFoundError:
+        return
+    except (OSError, TypeError, ValueError) as error:
+        raise UserError(f"cannot read {file}: {describe(error, 120)}") from None
+    for key in _SETTINGS:
+        ours = getattr(config, key, None)
+        if key in theirs and (theirs[key] or None) != (ours or None):
+            what = "the rank r" if key == "r" else key
+            raise UserError(
+                f"the adapter has {what} = {theirs[key]}, but the task has "
+                f"{getattr(ours, 'value', ours)}. Give the task the settings in {file}."
+            )
+
+
+def _check_layers(ours: State, theirs: State, prefix: str) -> None:
+    """prefix: what the keys of the adapter's own layers contain, unlike those of a new head."""
+    for key in (key for key in ours | theirs if prefix in key):
+        if key not in theirs or key not in ours:
+            has, lacks = ("task", "adapter") if key in ours else ("adapter", "task")
+            raise UserError(
+                f"the {has} has {key}, but the {lacks} does not. Give the task the adapter's base "
+                "model and target_modules."
+            )
+        if _shape(theirs, key) != _shape(ours, key):
+            raise UserError(
+                f"the adapter has {_shape(theirs, key)} in {key}, but the task needs "
+                f"{_shape(ours, key)}. Give the task the adapter's rank and base model."
+            )
