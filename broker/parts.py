@@ -55,7 +55,6 @@ identify the parts of a message.
 
 from __future__ import annotations
 
-import ctypes
 import dataclasses
 import mmap
 import os
@@ -67,6 +66,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from fluffle.base.memory import trim_memory
 from fluffle.base.sizes import MIB
 from fluffle.broker.errors import CannotKeep
 from fluffle.broker.transport import Envelope
@@ -85,10 +85,6 @@ LEAST_PART_BYTES = 64 * 1024
 STOOD_STILL_S = 240.0
 FORGOTTEN_S = 600.0
 MISSING_S = 60.0
-
-#: The function of glibc that returns freed memory to the system. Without this function, glibc keeps
-#: the memory of the parts in many pieces.
-_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 #: Headers of parts and notices.
 NAME = "parts"
@@ -279,8 +275,7 @@ class ReceivedParts:
         assert self._room is not None
         view = self._room.take()
         self.drop()
-        if _trim is not None:
-            _trim(0)
+        trim_memory()  # glibc would keep the memory of the parts, in many pieces
         return view
 
     def drop(self) -> None:

@@ -18,7 +18,7 @@ from fluffle.aggregator.ledger.schema import META
 from fluffle.aggregator.ledger.seal import break_seal, hash_of, seal
 from fluffle.aggregator.ledger.weights import SUFFIX, WEIGHTS
 from fluffle.aggregator.replication.log_entry import Entry, Position
-from fluffle.base.durable import sync, sync_folder
+from fluffle.base.durable import sync_file, sync_folder
 from fluffle.base.journal_mode import journal_mode
 from fluffle.broker import Envelope
 from fluffle.schemas import UserError
@@ -179,8 +179,7 @@ class Mirror:
                 path = self._incoming / name
                 _check(path)
                 with writing(self._folder):
-                    with path.open("rb") as file:
-                        sync(file.fileno())
+                    sync_file(path)
                     path.rename(self._weights / name)
         if names:
             sync_folder(self._weights)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import gc
 import math
@@ -15,6 +14,8 @@ from typing import NamedTuple
 import psutil
 
 from fluffle.base.sizes import GB, human_bytes
+
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 class _Names(NamedTuple):
@@ -109,5 +110,10 @@ def release_memory() -> None:
     The compiler of JAX works in many threads, and glibc keeps the freed memory of each thread.
     """
     gc.collect()
-    with contextlib.suppress(OSError, AttributeError):  # the C library is not glibc
-        ctypes.CDLL("libc.so.6").malloc_trim(0)
+    trim_memory()
+
+
+def trim_memory() -> None:
+    """Return freed memory to the system, if the C library is glibc."""
+    if _malloc_trim is not None:
+        _malloc_trim(0)
