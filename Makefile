@@ -57,11 +57,16 @@ help: ## List all commands
 run: $(INSTALLED) ## Install Fluffle and train ten simulated clients (ARGS="--slots 2 …")
 	@$(BIN)/fluffle run experiments/mnist.toml $(ARGS)
 
-test: $(DEV) ## Run the tests (TESTS=tests/broker: only these; PARALLEL=0: one after the other)
+test: $(DEV) ## Test every part briefly (five minutes; TESTS=tests/broker: this folder, in full)
 	@scripts/provide-chromium
+ifeq ($(origin TESTS),file)
+	@$(call pytest,$(VENV)) --quick -q -r fE --disable-warnings $(TESTS) $(ARGS)
+	@echo "Left out: long tests, and those that need PyTorch or Flower. 'make test-all' runs them."
+else
 	@$(call pytest,$(VENV)) $(TESTS) $(ARGS)
+endif
 
-test-thorough: $(DEV) ## Run what `make test` leaves out or shortens (pytest.mark.thorough)
+test-thorough: $(DEV) ## Run what `make test` leaves out or shortens (half an hour)
 	@scripts/provide-chromium
 	@$(call pytest,$(VENV)) --longer $(WITH_THOROUGH) $(TESTS) $(ARGS)
 
@@ -74,9 +79,9 @@ test-cards: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in f
 test-all: test test-thorough test-extras ## Run test, test-thorough and test-extras, as CI does
 
 test-nightly: ## Run the tests that take several minutes each (pytest.mark.nightly)
-	@$(MAKE) test ARGS="-m nightly $(ARGS)"
+	@$(MAKE) test TESTS="$(TESTS)" ARGS="-m nightly $(ARGS)"
 
-test-fast: $(DEV) ## Run the tests that need neither a server nor TensorFlow (two minutes)
+test-fast: $(DEV) ## Run the tests that need neither a server nor TensorFlow
 	@$(BIN)/pytest -n $(PARALLEL) --fast $(TESTS) $(ARGS)
 
 test-brokers: $(DEV) ## Test with several versions of RabbitMQ (hours; VERSIONS="own 3.13 4.3" SUITES="broker … chaos")

@@ -5,13 +5,11 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import re
 import secrets
 import signal
 import subprocess
 import sys
 from collections.abc import Generator, Iterator
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -35,20 +33,12 @@ if onednn.is_faster():
 #: ``make test`` sets this variable if the server runs in a container.
 CONTAINER = "FLUFFLE_TEST_BROKER"
 
-#: The marks that ``--fast`` leaves out.
-SLOW = ("compose", "cluster", "nightly", "thorough", "network", "rabbitmq", "tensorflow", "slow")
 
-
-def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(selection)
-    parser.addoption(
-        "--fast", action="store_true", help=f"leave out tests with the marks {', '.join(SLOW)}"
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.option.fast:
-        config.option.markexpr = f"not ({' or '.join(SLOW)})"
     # Hypothesis tries fewer examples if thorough tests are left out.
     settings.load_profile("thorough" if _with_thorough(config) else "quick")
 
@@ -69,16 +59,6 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import a file in which no test would run, because importing TensorFlow takes
-    seconds.
-    """
-    if not config.option.fast or collection_path.suffix != ".py":
-        return None
-    marks = re.search(r"^pytestmark = (.+?)(?=^\S|^$)", collection_path.read_text(), re.M | re.S)
-    return True if marks and re.search(rf"mark\.({'|'.join(SLOW)})\b", marks[1]) else None
 
 
 @pytest.hookimpl(tryfirst=True)

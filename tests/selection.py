@@ -1,4 +1,4 @@
-"""Which tests ``make test-thorough`` and ``make test-extras`` run, and which skips CI refuses."""
+"""Which tests each of the commands ``make test…`` runs, and which skips CI refuses."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import TypeVar
 
 import pytest
+
+from tests.quick import SLOW, has_sample, is_quick
 
 #: The packages that only ``make test-extras`` installs.
 EXTRAS = "atheris|datasets|flwr|mlflow|peft|sklearn|tensorboard|torch|transformers|wandb"
@@ -25,28 +27,49 @@ def needs_extras(file: Path) -> bool:
     return bool(re.search(rf'(importorskip|find_spec)\(\s*"({EXTRAS})[".]', file.read_text()))
 
 
-def has_longer_form(item: pytest.Item) -> bool:
-    """Whether ``make test`` leaves this test out, or tries fewer cases in it."""
+def _is_slow(file: Path) -> bool:
+    """Whether all tests of a file have one of the marks ``SLOW``."""
+    marks = re.search(r"^pytestmark = (.+?)(?=^\S|^$)", file.read_text(), re.M | re.S)
+    return bool(marks and re.search(rf"mark\.({'|'.join(SLOW)})\b", marks[1]))
+
+
+def _is_chosen(item: pytest.Item) -> bool:
+    option = item.config.option
     marks = {mark.name for mark in item.iter_markers()}
-    return bool({"thorough", "hypothesis"} & marks) or "thorough" in item.fixturenames
+    quick = is_quick(item.nodeid, marks)
+    if option.longer:
+        return not quick or "hypothesis" in marks or "thorough" in item.fixturenames
+    if option.fast:
+        return marks.isdisjoint(SLOW)
+    return quick or not option.quick
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--longer", action="store_true", help="only tests that have a longer form")
-    parser.addoption("--extras", action="store_true", help=f"only files that need {EXTRAS}")
+    for name, tests in {
+        "--quick": "the tests that tests/quick.py chooses",
+        "--longer": "the tests that --quick leaves out or shortens",
+        "--fast": f"tests without the marks {', '.join(SLOW)}",
+        "--extras": f"files that need {EXTRAS}",
+    }.items():
+        parser.addoption(name, action="store_true", help=f"only {tests}")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.option.extras and collection_path.match("test_*.py"):
-        return None if needs_extras(collection_path) else True
-    return None
+    """Do not import a file in which no test would run: importing TensorFlow takes seconds."""
+    option = config.option
+    if not collection_path.match("test_*.py"):
+        return None
+    if option.extras and not needs_extras(collection_path):
+        return True
+    if option.quick and has_sample(collection_path.relative_to(config.rootpath).as_posix()):
+        return None
+    return True if (option.quick or option.fast) and _is_slow(collection_path) else None
 
 
 @pytest.hookimpl(trylast=True)  # after Hypothesis has marked its tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.option.longer:
-        config.hook.pytest_deselected(items=[item for item in items if not has_longer_form(item)])
-        items[:] = filter(has_longer_form, items)
+    config.hook.pytest_deselected(items=[item for item in items if not _is_chosen(item)])
+    items[:] = filter(_is_chosen, items)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import quick
 from tests.docs import ROOT
 
 #: In single quotes, so that this file itself does not count as one that needs the package.
@@ -48,7 +49,9 @@ def test_a_missing_program_fails_only_in_ci_and_other_skips_stay(tmp_path: Path)
 
 
 @pytest.mark.thorough
-def test_the_second_pass_has_every_test_that_the_first_has_shortened(tmp_path: Path) -> None:
+def test_the_second_pass_has_all_that_the_first_left_out_or_shortened(
+    tmp_path: Path,
+) -> None:
     tests = (
         "from hypothesis import given, strategies\n"
         "@pytest.fixture\n"
@@ -58,6 +61,15 @@ def test_the_second_pass_has_every_test_that_the_first_has_shortened(tmp_path: P
         "@given(strategies.booleans())\n"
         "def test_more_examples(value): ...\n"
         "@pytest.mark.thorough\n"
-        "def test_marked(): ..."
+        "def test_marked(): ...\n"
+        "@pytest.mark.rabbitmq\n"
+        "def test_with_a_server(): ..."
     )
-    assert "3 passed, 1 deselected" in outcome(tmp_path, tests, "--longer")
+    assert "1 failed, 2 passed, 2 deselected" in outcome(tmp_path, tests, "--quick")
+    assert "4 passed, 1 deselected" in outcome(tmp_path, tests, "--longer")
+
+
+@pytest.mark.parametrize("test", [*quick.LONG, *quick.SAMPLE])
+def test_the_choice_of_quick_tests_names_what_exists(test: str) -> None:
+    file, _, name = test.partition("::")
+    assert f"\ndef {name or 'test_'}" in (ROOT / file).read_text()

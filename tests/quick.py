@@ -1,0 +1,44 @@
+"""What ``make test`` runs: the tests without a slow mark or a long file, and a sample of the rest.
+
+Together they should need about five minutes on two cores, and touch every part of Fluffle.
+"""
+
+from __future__ import annotations
+
+#: The marks of tests that need a server, TensorFlow, the network or much time.
+SLOW = ("compose", "cluster", "nightly", "thorough", "network", "rabbitmq", "tensorflow", "slow")
+
+#: Files of many short tests that are long together. Other files touch the same code.
+LONG = (
+    "tests/base/test_terminal.py",
+    "tests/chaos/model/test_planted_bugs.py",
+    "tests/config/test_lookup.py",
+    "tests/integration/test_array_task.py",
+    "tests/simulation/test_defaults.py",
+    "tests/simulation/test_disk.py",
+    "tests/simulation/test_resuming.py",
+    "tests/simulation/test_slow_client.py",
+    "tests/simulation/test_spread.py",
+    "tests/stored/test_26beb61.py",
+)
+
+#: Files and tests that run in spite of their marks.
+SAMPLE = (
+    "tests/broker/test_conformance.py",
+    "tests/integration/test_run.py::test_a_run_on_a_private_rabbitmq_with_worker_processes",
+    "tests/integration/test_site_approvals.py::test_a_changed_policy_holds_at_once",
+    "tests/integration/test_watch.py::test_sites_come_first_and_curves_answer_the_pointer",
+    "tests/worker/engines/test_jax.py::test_what_it_does_without_is_said",
+    "tests/worker/training/test_fedprox.py",
+)
+
+
+def is_quick(test: str, marks: set[str]) -> bool:
+    """test: its file, and its name after ``::``."""
+    if "thorough" in marks or "nightly" in marks:
+        return False
+    return test.startswith(SAMPLE) or not (test.startswith(LONG) or marks.intersection(SLOW))
+
+
+def has_sample(file: str) -> bool:
+    return any(test.partition("::")[0] == file for test in SAMPLE)
