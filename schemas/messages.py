@@ -29,12 +29,15 @@ from fluffle.schemas.fields import (
 from fluffle.schemas.masking import SEAL_BYTES, SIGNED_SEAL_BYTES, Member, set_digest
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.run_task import RunTask
+from fluffle.schemas.submodel import MAX_CHARACTERS, Submodel, unpacked
 from fluffle.schemas.tensors import Tensors
 
 #: The name of a client's state after a training. The name is empty before the client's first
 #: training.
 StateName = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
 Payload = Annotated[Tensors, SkipValidation]
+#: A submodel as ``schemas.submodel.packed`` writes it. Earlier releases refuse messages with one.
+PackedSubmodel = Annotated[str, Field(max_length=MAX_CHARACTERS)]
 #: The largest number of steps or epochs in a turn.
 MAX_WORK = 2**31 - 1
 Work = Annotated[int, Field(ge=1, le=MAX_WORK)]
@@ -152,6 +155,8 @@ class Assignment(Message):
     epochs: Work | None = None
     #: Arrays for this client only. They replace the model's tensors of the same name.
     tensors: Annotated[Tensors | None, SkipValidation] = None
+    #: The only weights that the client receives and sends. Default: the whole model.
+    packed_submodel: PackedSubmodel | None = None
 
     @classmethod
     def to_initialise(cls, run: RunStamp, plan: Plan) -> Self:
@@ -171,6 +176,11 @@ class Assignment(Message):
     @property
     def message_id(self) -> str:
         return self.assignment_id
+
+    @property
+    def submodel(self) -> Submodel | None:
+        """For each tensor of the turn's submodel, its index in the model's tensor."""
+        return None if self.packed_submodel is None else unpacked(self.packed_submodel)
 
 
 class _FromClient(Origin, Message):
@@ -200,7 +210,13 @@ class ClientUpdate(UpdateFacts, _WithKind):
 
     #: The state from which the client continued, if clients keep state.
     after: StateName | None = None
+    packed_submodel: PackedSubmodel | None = None
     tensors: Payload
+
+    @property
+    def submodel(self) -> Submodel | None:
+        """The turn's submodel, if any: ``tensors[name]`` is for ``model[name][submodel[name]]``."""
+        return None if self.packed_submodel is None else unpacked(self.packed_submodel)
 
     def headers(self) -> dict[str, int | str]:
         """See ``Message``. One header has the update's optional facts."""

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.lora_ranks import widened
 from fluffle.aggregator.coordinator.norms import Recent, finite, norms_of
 from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.aggregator.coordinator.turns import Turns
@@ -32,6 +33,7 @@ from fluffle.schemas import (
 from fluffle.schemas.extras import extras_in
 from fluffle.schemas.messages import INITIALISE, FromWorker, assignment_id, resident_update_id
 from fluffle.schemas.site_metrics import is_mean, site_of
+from fluffle.schemas.submodel import cut, fits
 from fluffle.schemas.tables.steps import UpdateStep
 from fluffle.schemas.tensors import Spec, is_float, misfit, spec
 
@@ -110,8 +112,11 @@ class UpdateAdmission:
         checkpoint: Checkpoint,
         code: Path | None = None,
         any_extras: bool = False,
+        takes_submodels: bool = False,
     ) -> None:
-        """any_extras: whether updates may have extras that the strategy has not declared."""
+        """any_extras: whether updates may have extras that the strategy has not declared.
+        takes_submodels: whether the strategy may give turns submodels.
+        """
         self.rules = Rules(
             run,
             sends,
@@ -126,6 +131,8 @@ class UpdateAdmission:
         self.recent = Recent(experiment.admission, checkpoint.recent)
         self._measures = experiment.admission.norm_factor > 0
         self._any_extras = any_extras
+        self._widens = experiment.participation.lora_ranks is not None
+        self._takes_submodels = takes_submodels or self._widens
 
     def judge(
         self, update: ClientUpdate, version: int, running: bool, buffer: Buffer, turns: Turns
@@ -136,10 +143,15 @@ class UpdateAdmission:
         expected = self._expected_of(update, buffer)
         if reason := self._breaks_rules(update, version, expected):
             return reason
+        if update.packed_submodel is not None and not self._has_valid_submodel(update, model):
+            return "wrong_shape"
+        if self._widens:
+            update = widened(update, model)
+        base = model if (submodel := update.submodel) is None else cut(model, submodel)
         # The tensors' lengths are needed later anyway, and they usually prove that all values are
         # finite.
         measures_now = self._measures and not rules.steps
-        norms = norms_of(update.tensors, model, rules.sends) if measures_now else {}
+        norms = norms_of(update.tensors, base, rules.sends) if measures_now else {}
         if not ((measures_now and self.recent.bounds(norms, model)) or finite(update.tensors)):
             return "not_finite"
         if reason := self._comes_at_wrong_time(update, version, running, turns):
@@ -168,9 +180,17 @@ class UpdateAdmission:
         return misfit(spec(update.tensors), wanted) or REASONS["wrong_shape"]
 
     def _expected_of(self, update: ClientUpdate, buffer: Buffer) -> Spec:
+        expected = buffer.expected
+        if self._has_valid_submodel(update, buffer.model):
+            extras = {name: one for name, one in expected.items() if name not in buffer.model}
+            expected = spec(cut(buffer.model, update.submodel or {})) | extras
         if not self._any_extras:
-            return buffer.expected
-        return with_extras(buffer.expected, update, self.rules.steps, self.rules.code)
+            return expected
+        return with_extras(expected, update, self.rules.steps, self.rules.code)
+
+    def _has_valid_submodel(self, update: ClientUpdate, model: Tensors) -> bool:
+        text = update.packed_submodel
+        return text is not None and self._takes_submodels and fits(text, model)
 
     def _breaks_rules(self, update: ClientUpdate, version: int, expected: Spec) -> str | None:
         """Returns the reason for a rejection, if it is known without reading the values."""

@@ -221,6 +221,7 @@ class Coordinator:
             checkpoint,
             code,
             takes_any_extras(strategy, experiment),
+            takes_submodels=hasattr(strategy, "for_client"),
         )
         self._listens = listener_of(strategy) is not None
         self._heard = checkpoint.heard
@@ -757,9 +758,11 @@ class Coordinator:
     def _issue(self, now: float) -> Iterator[Effect]:
         if self.phase != "running" or self.buffer.awaits_masks:
             return
-        if for_client := getattr(self._strategy, "for_client", None):
+        for_client = getattr(self._strategy, "for_client", None)
+        if for_client or self.experiment.participation.lora_ranks:
+            state = self.buffer.state
             assignments = ordered_turns(
-                for_client, self.buffer.state, self.turns, self.version, now
+                self.experiment, for_client, state, self.turns, self.version, now
             )
         else:
             assignments = self.turns.issue(self.version, now)

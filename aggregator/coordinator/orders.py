@@ -1,39 +1,71 @@
-"""Asks a strategy what each new turn should carry (``fluffle.aggregator.strategies.extras``)."""
+"""Decides what each new turn carries: the strategy's order, and the client's LoRA rank."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, partial
 
+from fluffle.aggregator.coordinator.lora_ranks import ranked_turns
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.aggregator.strategies.base import State
+from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.extras import Order
-from fluffle.schemas import Assignment, UserError
+from fluffle.schemas import Assignment, Experiment, Tensors, UserError
+from fluffle.schemas.consistency.submodels import against_submodels
+from fluffle.schemas.submodel import packed
 
 
 def ordered_turns(
-    for_client: Callable[[State, str], Order | None],
+    experiment: Experiment,
+    for_client: Callable[[State, str], Order | None] | None,
     state: State,
     turns: Turns,
     version: int,
     now: float,
 ) -> list[Assignment]:
-    """Issue turns, each with the strategy's order. ``turns`` remembers them without their arrays.
+    """Issue turns, each with its order and rank. ``turns`` remembers them without these.
 
     Raises: UserError.
     """
+    if for_client is None:
+        return with_orders(turns.issue(version, now), None, experiment, state)
     order_for = cache(partial(for_client, state))
     issued = turns.issue(version, now, must_wait=lambda client: order_for(client) is None)
-    return [with_order(turn, order_for(turn.client)) for turn in issued]
+    return with_orders(issued, order_for, experiment, state)
 
 
-def with_order(turn: Assignment, order: Order | None) -> Assignment:
-    """Returns the turn with what the order says. Raises: UserError if there is no order."""
+def with_orders(
+    turns: list[Assignment],
+    order_for: Callable[[str], Order | None] | None,
+    experiment: Experiment,
+    state: State,
+) -> list[Assignment]:
+    """Returns the turns with what the strategy and the experiment say. Raises: UserError."""
+    model = model_of(state)
+    if order_for is not None:
+        turns = [_with_order(turn, order_for(turn.client), experiment, model) for turn in turns]
+    ranks = experiment.participation.lora_ranks
+    return ranked_turns(turns, ranks, model) if ranks else turns
+
+
+def _with_order(
+    turn: Assignment, order: Order | None, experiment: Experiment, model: Tensors
+) -> Assignment:
     if order is None:
         raise UserError(
             f"The strategy's for_client returned None for client {turn.client}, but a client of a "
             "cohort cannot wait. Return fluffle.Order(), or set participation.mode = 'concurrent'."
         )
     tensors = {**(order.weights or {}), **order.send} or None
-    own = {"tensors": tensors, "steps": order.steps, "epochs": order.epochs}
+    own: dict[str, object] = {"tensors": tensors, "steps": order.steps, "epochs": order.epochs}
+    if order.submodel is not None:
+        said = f"The method for_client of {experiment.aggregation.strategy} returned"
+        if setting := _against_own_submodels(experiment):
+            raise UserError(f"{said} a submodel, which does not work with {setting}. Remove it.")
+        own["packed_submodel"] = packed(order.submodel, model, said)
     return turn.model_copy(update=own)
+
+
+def _against_own_submodels(experiment: Experiment) -> str | None:
+    if experiment.participation.lora_ranks:
+        return "participation.lora_ranks, which also chooses submodels"
+    return against_submodels(experiment)

@@ -187,6 +187,7 @@ class CustomStrategy:
             None if order.weights is None else _weights(order.weights, model_of(state), said),
             _work(order.steps, f"{said} steps"),
             _work(order.epochs, f"{said} epochs"),
+            order.submodel,
         )
 
     def _evaluated_model(self, own: State) -> Tensors:

@@ -47,6 +47,10 @@ class Order:
     steps: int | None = None
     #: The number of epochs, instead of ``steps``.
     epochs: int | None = None
+    #: The only weights that the client receives and sends. For each name: a slice or a list of
+    #: positions, or a tuple of these for the first axes. ``()`` is the whole tensor, and ``{}`` is
+    #: a turn without weights. Default: the whole model.
+    submodel: Mapping[str, Any] | None = None
 
 
 def methods_of(strategy: object) -> list[str]:

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from fluffle.aggregator.coordinator.admission import restored
+from fluffle.aggregator.coordinator.lora_ranks import widened
 from fluffle.aggregator.coordinator.selection import client_order
 from fluffle.aggregator.ledger.archive import Place, read_kept
 from fluffle.aggregator.ledger.facts.privacy import noise_of
@@ -197,7 +198,8 @@ def _folded(
     order = updates
     if experiment.aggregation.deterministic:
         order = iter(sorted(updates, key=lambda pair: client_order(pair[0].client)))
-    expected = update_spec(strategy, model_of(state))
+    model = model_of(state)
+    expected = update_spec(strategy, model)
     steps = experiment.update or ()
     any_extras = takes_any_extras(strategy, experiment)
     for update, staleness in order:
@@ -205,6 +207,8 @@ def _folded(
         sent, reason = restored(update, steps, wanted)
         if reason is not None:
             raise Wrong(f"update {update.update_id} cannot be aggregated: {reason}")
+        if experiment.participation.lora_ranks:
+            sent = widened(sent, model)
         state = strategy.accept(state, sent, staleness)
     return state
 

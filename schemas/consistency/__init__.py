@@ -15,6 +15,7 @@ from fluffle.schemas.consistency.algorithms import check_algorithm, check_fedrep
 from fluffle.schemas.consistency.decisions import check_decisions, check_names
 from fluffle.schemas.consistency.privacy import check_privacy
 from fluffle.schemas.consistency.secure import check_secure
+from fluffle.schemas.consistency.submodels import check_lora_ranks
 from fluffle.schemas.table import NoEffect, Table, check_idle_keys
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.devices import DevicesTable
@@ -30,6 +31,7 @@ def check_consistent(experiment: Experiment, *, stored: bool) -> None:
     if not stored:
         _check_sizes(experiment)
         _check_names(experiment)
+    check_lora_ranks(experiment)
     _check_residents(experiment)
     _check_quorum(experiment, stored)
     experiment.aggregation.check(experiment)

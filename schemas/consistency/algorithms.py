@@ -9,6 +9,7 @@ from pydantic import ValidationError
 from fluffle.plugins.registry import ALGORITHM, TASK
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas.table import NoEffect
+from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tables.algorithms import ALGORITHMS, OF_STRATEGY, FedRepParameters
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ def check_algorithm(experiment: Experiment) -> None:
     parameters = training.algorithm_parameters
     strategy = experiment.aggregation.strategy
     with_fluffle = not is_custom(task) and task not in TASK.installed()
+    with_fluffle &= not isinstance(experiment.aggregation, CustomParameters)
     if training.keep_state and (name is None or name in ALGORITHMS) and with_fluffle:
         raise NoEffect(
             "training.keep_state",

@@ -65,6 +65,12 @@ class ParticipationTable(Table):
     assignment_deadline_s: Annotated[Positive | None, MayChange()] = None
     #: The time that a client rests between its turns, in seconds, drawn uniformly from [low, high].
     pause_s: Range = (0.0, 0.0)
+    #: The ranks of clients with a LoRA adapter of peft. Client 0 has the first rank, client 1 the
+    #: second, and the list repeats. A client receives, trains and sends only so many rows of A and
+    #: columns of B. Default: all clients have the model's rank.
+    lora_ranks: (
+        Annotated[tuple[Annotated[int, Field(ge=1)], ...], Field(strict=False, min_length=1)] | None
+    ) = None
     #: The names of the sites that may take part with their own data. Workers see this list, because
     #: it is sent with the model. Default: none.
     residents: Annotated[

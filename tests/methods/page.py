@@ -1,19 +1,20 @@
-"""Runs the examples of docs/own-method.md, from nothing but the page's text."""
+"""Runs the examples in examples/methods with the commands of docs/own-method.md."""
 
 from __future__ import annotations
 
 import json
-import re
 import shlex
+import shutil
 from pathlib import Path
 
 import numpy as np
 
 import fluffle as fl
-from tests.docs import example, text_of
+from tests.docs import ROOT, example, text_of
 from tests.integration.processes import Start
 
 PAGE = "docs/own-method.md"
+EXAMPLES = sorted((ROOT / "examples/methods").glob("*.*"))
 METHODS = ("scaffold", "fedcompass")
 #: Three clients, each with ten equal examples, so that the order of the examples does not matter.
 LINE = """
@@ -70,16 +71,9 @@ class OwnLoss(Client):
 """
 
 
-def files_of_page() -> dict[str, str]:
-    """Each block of Python or TOML, under the last name of a file before it."""
-    parts = re.findall(r"(.*?)^```(python|toml|sh)\n(.*?)^```", text_of(PAGE), re.M | re.S)
-    named = ((re.findall(r"`(\w+\.(?:py|toml))`", before), code) for before, _, code in parts)
-    return {names[-1]: code for names, code in named if names}
-
-
 def save_files(folder: Path) -> None:
-    for name, code in files_of_page().items():
-        (folder / name).write_text(code)
+    for path in EXAMPLES:
+        shutil.copy(path, folder)
 
 
 def run_as_the_page_says(start: Start, method: str, more: list[str], url: str | None) -> None:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.docs import ROOT
 from tests.methods.page import (
+    EXAMPLES,
     METHODS,
     check_scaffold,
-    files_of_page,
     run_as_the_page_says,
     save_files,
 )
@@ -16,10 +15,8 @@ from tests.methods.page import (
 in_tensorflow = pytest.mark.tensorflow
 
 
-def test_the_page_has_the_files_of_the_examples_and_each_is_short() -> None:
-    files = {path.name: path.read_text() for path in (ROOT / "examples/methods").glob("*.*")}
-    assert files_of_page() == files
-    assert max(len(code.splitlines()) for code in files.values()) <= 80
+def test_each_example_is_short() -> None:
+    assert max(len(path.read_text().splitlines()) for path in EXAMPLES) <= 80
 
 
 @in_tensorflow

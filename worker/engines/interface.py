@@ -66,6 +66,8 @@ class Engine(ABC):
     needs_own_process: ClassVar[bool] = False
     #: Whether an evaluation of the global model may read the clients' states.
     evaluates_with_states: ClassVar[bool] = False
+    #: Whether a trainer takes a submodel's arrays as they are, and not within a whole model.
+    builds_submodels: ClassVar[bool] = False
 
     @property
     def trains_together(self) -> bool:

@@ -70,6 +70,7 @@ def make_update(
         metrics=defined(metrics),
         train_s=trained.seconds,
         after=assignment.after,
+        packed_submodel=assignment.packed_submodel,
         tensors=to_send(step, trained) if checked is None else checked,
         **facts_of_turn(step),
         **facts,

@@ -71,7 +71,8 @@ class SimulatedDevices:
         if model is None:
             return None
         yield turn.Begin(model, outcome)
-        yield turn.Wait(outcome.download_s(payload_bytes(turn.base_of(model, assignment))))
+        base = turn.base_of(model, assignment)
+        yield turn.Wait(outcome.download_s(payload_bytes(base)))
         if outcome.lost_at == "before_training":
             return None
         result: ClientUpdate | BaseException | turn.TooOld | None = yield turn.Train(
@@ -90,9 +91,7 @@ class SimulatedDevices:
             return result
         if outcome.lost_at == "after_training":
             return None
-        sent = (
-            upload_bytes(plan, model.tensors) if result is None else payload_bytes(result.tensors)
-        )
+        sent = upload_bytes(plan, base) if result is None else payload_bytes(result.tensors)
         yield turn.Wait(outcome.upload_s(sent))
         return result if outcome.lost_at is None else None
 

@@ -53,6 +53,7 @@ from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated import SimulatedDevices
 from fluffle.worker.services.slot_processes import ProcessTrainer
+from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turnstile import Turnstile
 from fluffle.worker.training.interface import LocalTrainer
 from fluffle.worker.training.interrupt import TrainingStopped
@@ -269,7 +270,7 @@ class Slot:
                 self._warn_noise_again(step.assignment)
             stop = self._stop_of(trainer, step.model)
             with self._span.start("train", base_version=step.model.version):
-                trained = trainer.train(step.base, step.job(state), stop)
+                trained = train_turn(trainer, step, state, stop)
             self._live_on(step.takes_s(trained.examples) - trained.seconds, step.model)
             of_turn = payload_bytes(step.assignment.tensors or {})
             facts = {

@@ -41,7 +41,9 @@ from fluffle.schemas import (
     Tensors,
     UserError,
 )
+from fluffle.schemas.extras import extras_in
 from fluffle.schemas.messages import order
+from fluffle.schemas.submodel import cut
 from fluffle.schemas.tensors import SENT, model_groups
 from fluffle.worker.devices import DeviceOutcome, pause_s
 from fluffle.worker.training.interface import Job
@@ -108,7 +110,8 @@ class Train:
         """Returns the trainer's job for this training. ``state``: what the client has kept."""
         turn = self.assignment
         epochs = turn.epochs or (None if self.model.plan.training.steps else self.epochs)
-        return Job(turn.client, turn.turn, epochs, state, self.base_version, turn.steps)
+        version = self.base_version
+        return Job(turn.client, turn.turn, epochs, state, version, turn.steps, None, turn.submodel)
 
 
 @dataclass(slots=True)
@@ -172,13 +175,15 @@ TrainingActions = Generator[Action, Any, ClientUpdate | BaseException | TooOld |
 
 def base_of(model: GlobalModel, assignment: Assignment) -> Tensors:
     """Returns what a client needs for this turn: weights and extras. What the strategy sends to
-    this client replaces what it sends to all.
+    this client replaces what it sends to all. A turn with a submodel gets no other weights.
     """
-    if not (model.plan.extras or assignment.tensors):
+    submodel = assignment.submodel
+    if not (model.plan.extras or assignment.tensors) and submodel is None:
         return model.tensors
     # Weights of the group SENT come after the version's weights, and so replace them.
     for_all = {name.removeprefix(SENT): array for name, array in model.tensors.items()}
-    return for_all | (assignment.tensors or {})
+    base = for_all | (assignment.tensors or {})
+    return base if submodel is None else cut(base, submodel) | extras_in(base)
 
 
 def _train_at_once(assignment: Assignment, model: GlobalModel) -> TrainingActions:

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Tensors
+from fluffle.schemas.submodel import Submodel
 from fluffle.worker.metrics.predictions import Array
 from fluffle.worker.training.seeds import Streams
 
@@ -36,6 +37,8 @@ class Job:
     steps: int | None = None
     #: A site's secret seed, which replaces the run's seed.
     own_seed: int | None = None
+    #: The only weights that the client has received, if not the whole model.
+    submodel: Submodel | None = None
 
     def streams(self, seed: int) -> Streams:
         """Returns the training's random numbers in a run with this seed."""

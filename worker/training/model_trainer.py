@@ -198,7 +198,8 @@ class ModelTrainer(ABC):
         if self.plan.extras:
             self._check_order(base, job)
         steps = self._steps(job) or self._batches(examples) * self._epochs(job)
-        return partial(Turn, self.plan, job.client, base, job.state, steps, version=job.version)
+        turn = partial(Turn, self.plan, job.client, base, job.state, steps)
+        return partial(turn, version=job.version, submodel=job.submodel)
 
     def _check_order(self, base: Tensors, job: Job) -> None:
         """Raises: UserError if the training would ignore something that the strategy has sent."""
@@ -274,7 +275,8 @@ class ModelTrainer(ABC):
                 "Start a new run with training.keep_state = true."
             )
         own = self._trying(lambda: self._algorithm.personal_model(after.keep))
-        own = self._whole_of(own) if own else trained.tensors if personal else {}
+        keeps_some = turn.submodel is not None and len(turn.submodel) < len(tensors)
+        own = self._whole_of(own) if own else trained.tensors if personal or keeps_some else {}
         return TrainingResult(
             tensors,
             trained.examples,

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fluffle.aggregator.coordinator.orders import with_order
+from fluffle.aggregator.coordinator.orders import with_orders
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import asks_of, broadcast_of
 from fluffle.aggregator.strategies.extras import Order, needs_new_workers
@@ -26,6 +26,7 @@ from fluffle.schemas import (
 from fluffle.schemas.messages import RunStamp, assignment_id
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.answers import make_update
+from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import Train
 from fluffle.worker.tasks.registry import use
 
@@ -67,10 +68,10 @@ def _train(run: RunContext, client: str) -> ClientUpdate:
     model = GlobalModel(run=_RUN, version=0, plan=plan, tensors=broadcast_of(strategy, state))
     name = assignment_id(_RUN.run_id, 1, client)
     turn = Assignment(run=_RUN, assignment_id=name, client=client, turn=1, version=0)
-    if for_client := getattr(strategy, "for_client", None):
-        turn = with_order(turn, for_client(state, client) or Order())
+    for_client = getattr(strategy, "for_client", None)
+    order = (for_client and for_client(state, client)) or Order()
+    (turn,) = with_orders([turn], lambda _: order, run.experiment, state)
     step = Train(turn, model)
-    job = step.job({})
-    trained = trainer.train(step.base, job)
-    noise = job.streams(plan.seed).generator("noise")
+    trained = train_turn(trainer, step, {})
+    noise = step.job({}).streams(plan.seed).generator("noise")
     return make_update(step, trained, {}, {"worker": "main"}, lambda: noise)[0]

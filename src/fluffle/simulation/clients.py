@@ -296,7 +296,10 @@ class Clients:
         client = turn.assignment.client
         number = turn.assignment.turn
         download, upload = self._bytes_of(model)
-        if model.plan.extras or turn.assignment.tensors:
+        if turn.assignment.packed_submodel:
+            base = base_of(model, turn.assignment)
+            download, upload = payload_bytes(base), upload_bytes(model.plan, base)
+        elif model.plan.extras or turn.assignment.tensors:
             download = payload_bytes(base_of(model, turn.assignment))
         count = self._counts.of(model.plan)
         try:

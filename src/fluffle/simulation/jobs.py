@@ -22,6 +22,7 @@ from fluffle.worker.services.answers import initial_update, make_update, payload
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import measured
 from fluffle.worker.services.job_slot import Trainers
+from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import Initialise, Train
 from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
 
@@ -123,6 +124,8 @@ class TrainingJob:
 
     def _train(self, trainer: LocalTrainer) -> Sequence[TrainingResult | BaseException]:
         first = self.trainings[0].step
+        if first.assignment.packed_submodel:  # such a training shares its step with no other
+            return [train_turn(trainer, first, self.states[0])]
         jobs = [one.step.job(state) for one, state in zip(self.trainings, self.states, strict=True)]
         if engine_of(first.model.plan.training).trains_together:
             return cast("LaneTrainer", trainer).train_many(first.base, jobs)
@@ -134,8 +137,10 @@ class TrainingJob:
 
         Returns the tensors of each update, or None if they are not known to be finite.
         """
-        model = self.trainings[0].step.model
-        if not self.measures or model.plan.update or model.plan.secure:
+        step = self.trainings[0].step
+        model = step.model
+        is_plain = not (model.plan.update or model.plan.secure or step.assignment.packed_submodel)
+        if not (self.measures and is_plain):
             return [None] * len(results)
         with np.errstate(all="ignore"):  # ``make_update`` reports values that are not finite
             updates = [to_send(self.trainings[i].step, trained) for i, trained in results.items()]

@@ -87,7 +87,7 @@ class Trainings:
         trainer = cast("LaneTrainer", self._shapes.of(step.model.plan))
         bundles = self._bundles = self._bundles or Bundles(self.pool, self._job, trainer.lanes)
         turn = step.assignment
-        own_base = turn.assignment_id if turn.tensors else None
+        own_base = turn.assignment_id if turn.tensors or turn.packed_submodel else None
         job = step.job(None)
         shape = trainer.shape(job.client, job.epochs, job.steps)
         key = (step.model.version, own_base, shape)

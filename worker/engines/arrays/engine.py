@@ -29,6 +29,7 @@ class ArrayEngine(Engine):
     idle_trainers = 0  # nothing is compiled
     chooses_device = False
     evaluates_with_states = True
+    builds_submodels = True
 
     def gpu_name(self) -> None:
         return None

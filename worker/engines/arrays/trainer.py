@@ -18,7 +18,16 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.extras import checked_extras, extras_in
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.schemas.tensors import DTYPES, Array, copied, is_float, misfit, model_groups, spec
+from fluffle.schemas.tensors import (
+    DTYPES,
+    Array,
+    Spec,
+    copied,
+    is_float,
+    misfit,
+    model_groups,
+    spec,
+)
 from fluffle.worker.data.readings import release_in_use
 from fluffle.worker.engines.arrays.generators import Seeding
 from fluffle.worker.engines.arrays.torch_mode import EvaluationMode
@@ -135,7 +144,8 @@ class ArrayTrainer:
         """
         started = time.perf_counter()
         rng = job.streams(self._plan.seed).generator("task")
-        given = self._own(base), job.client, rng, _own_state(job.state)
+        wanted = self._spec if job.submodel is None else spec(own_arrays(model_groups(base)))
+        given = self._own(base, wanted), job.client, rng, _own_state(job.state)
         wants = self._optional_arguments(base, job)
         made: Any = trying(self._task, lambda: self._task.train(*given, **wants))
         if not isinstance(made, tuple) or len(made) not in (4, 5):
@@ -148,7 +158,7 @@ class ArrayTrainer:
                 "train() returned a state. To keep this state, set training.keep_state = true."
             )
         return TrainingResult(
-            self._checked(local, base),
+            self._checked(local, base, wanted),
             int(examples),
             numbers(metrics, "train()"),
             time.perf_counter() - started,
@@ -228,26 +238,27 @@ class ArrayTrainer:
         held_out = self._task.test()  # may be a pair (x, y)
         return held_out.y if hasattr(held_out, "y") else held_out[1]
 
-    def _own(self, tensors: Tensors) -> dict[str, Any]:
+    def _own(self, tensors: Tensors, wanted: Spec | None = None) -> dict[str, Any]:
         """Returns copies of these weights under the names that the task uses. Raises: ValueError if
         the weights do not fit the task's model.
         """
         arrays = own_arrays(model_groups(tensors))
-        if wrong := misfit(spec(arrays), self._spec):
+        wanted = self._spec if wanted is None else wanted
+        if wrong := misfit(spec(arrays), wanted):
             raise ValueError(f"these weights do not fit {self._plan.task.name}: {wrong}")
-        return {key: np.array(arrays[key]) for key in self._spec}
+        return {key: np.array(arrays[key]) for key in self._spec if key in wanted}
 
-    def _checked(self, local: Mapping[str, Any], base: Tensors) -> Tensors:
+    def _checked(self, local: Mapping[str, Any], base: Tensors, wanted: Spec) -> Tensors:
         """Returns the trained arrays with the names that they have in ``base``. So version 0
         decides which arrays are trainable, whichever process or release has made it.
         """
         arrays = copied_arrays(local, "the weights that train() returned")
-        if unknown := arrays.keys() - self._spec.keys():
-            raise UserError(f"train() returned {sorted(unknown)[0]!r}, but weights() does not")
+        if unknown := arrays.keys() - wanted.keys():
+            raise UserError(f"train() returned {sorted(unknown)[0]!r}, but {self._has(wanted)} not")
         found = {}
         for name in model_groups(base):
             key = own_name(name)
-            found[name] = as_tensor(name, self._as_declared(key, arrays))
+            found[name] = as_tensor(name, self._as_declared(key, arrays, wanted))
             if key in self._statistics and name.startswith("trainable/"):
                 self._shared.warn(
                     "This run began with running statistics among its trainable weights, so their "
@@ -261,19 +272,23 @@ class ArrayTrainer:
                 )
         return found
 
-    def _as_declared(self, key: str, arrays: Tensors) -> Array:
+    def _has(self, wanted: Spec) -> str:
+        return "weights() does" if wanted is self._spec else "the turn's submodel has it"
+
+    def _as_declared(self, key: str, arrays: Tensors, wanted: Spec) -> Array:
         """Returns a trained array with the dtype that it has in ``weights()``."""
         if key not in arrays:
-            raise UserError(f"train() did not return {key!r}, but weights() does")
+            raise UserError(f"train() did not return {key!r}, but {self._has(wanted)}")
         array = arrays[key]
-        dtype, shape = self._spec[key]
+        dtype, shape = wanted[key]
         are_floats = is_float(array) and "float" in dtype
         if array.shape != shape or not (
             are_floats or np.can_cast(array.dtype, DTYPES[dtype], "same_kind")
         ):
+            source = "weights() returns" if wanted is self._spec else "the turn's submodel has"
             raise UserError(
-                f"train() returned {key!r} as {array.dtype}{list(array.shape)}, but weights() "
-                f"returns {dtype}{list(shape)}"
+                f"train() returned {key!r} as {array.dtype}{list(array.shape)}, but {source} "
+                f"{dtype}{list(shape)}"
             )
         return array.astype(DTYPES[dtype], copy=False)
 

@@ -41,6 +41,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.submodel import Submodel
 from fluffle.schemas.tensors import NAME, Array, copied
 from fluffle.worker.aliases import Gradient, Nested, Tensor, Variable
 
@@ -90,6 +91,8 @@ class Turn:
     full_gradient: Callable[[], list[Array]]
     #: The version of the global model from which the client trains. The first version is 0.
     version: int = 0
+    #: If the turn has a submodel: the index of each of its tensors in the model's tensor.
+    submodel: Submodel | None = None
 
 
 #: A function that makes a turn from its two functions ``local_training`` and ``full_gradient``.

@@ -1,0 +1,71 @@
+"""Mixed LoRA ranks (``participation.lora_ranks``): a client of rank r gets a submodel with the
+first r rows of each A and the first r columns of each B.
+
+The strategy gets whole updates, in which all other values are unchanged. So it needs to know
+nothing about ranks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import cache
+
+import numpy as np
+
+from fluffle.schemas import Assignment, ClientUpdate, Tensors, UserError
+from fluffle.schemas.submodel import packed, pasted
+
+#: peft's names of the two matrices. A bias of B has no rank.
+_MATRIX = re.compile(r"(?:^|\.)lora_(?:embedding_)?([AB])\.")
+_KEY = "participation.lora_ranks"
+
+
+def ranked_turns(
+    turns: Sequence[Assignment], ranks: Sequence[int], model: Tensors
+) -> list[Assignment]:
+    """Returns the turns, each with the submodel of its client's rank. Raises: UserError."""
+    axes = rank_axes(model, max(ranks))
+
+    @cache
+    def submodel_of(rank: int) -> str:
+        first = {name: (*[slice(None)] * axis, slice(rank)) for name, axis in axes.items()}
+        return packed(dict.fromkeys(model, ()) | first, model, f"{_KEY} makes")
+
+    submodels = [submodel_of(ranks[int(turn.client) % len(ranks)]) for turn in turns]
+    pairs = zip(turns, submodels, strict=True)
+    return [turn.model_copy(update={"packed_submodel": text}) for turn, text in pairs]
+
+
+def rank_axes(model: Tensors, highest: int) -> dict[str, int]:
+    """Returns the axis of the rank for each LoRA matrix. Raises: UserError if there is none with
+    the rank ``highest``.
+    """
+    axes = {}
+    for name, array in model.items():
+        # A long name is cut into pieces, with slashes between them.
+        found = _MATRIX.search(name.partition("/")[2].removeprefix("--").replace("/", ""))
+        if found and array.ndim > 1:
+            axes[name] = "AB".index(found[1])
+    if not axes:
+        raise UserError(
+            f"{_KEY} needs a PyTorch model with peft's LoRA layers, but clients send no weight "
+            "named lora_A or lora_B."
+        )
+    most = max(model[name].shape[axis] for name, axis in axes.items())
+    if highest > most:
+        raise UserError(
+            f"{_KEY} has the rank {highest}, but the model's adapter has the rank {most}. Build "
+            "the model with the highest rank."
+        )
+    return axes
+
+
+def widened(update: ClientUpdate, model: Tensors) -> ClientUpdate:
+    """Returns an update of the whole model, in which nothing outside the submodel has changed."""
+    if (submodel := update.submodel) is None:
+        return update
+    deltas = [name for name in model if update.sends == "delta" and name.startswith("trainable/")]
+    unchanged = model | {name: np.zeros_like(model[name]) for name in deltas}
+    tensors = update.tensors | pasted(update.tensors, submodel, unchanged)
+    return update.model_copy(update={"tensors": tensors, "packed_submodel": None})

@@ -1,0 +1,42 @@
+"""The settings with which a turn cannot have a submodel."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fluffle.schemas.tables.algorithms import OF_STRATEGY
+
+if TYPE_CHECKING:
+    from fluffle.schemas.experiment import Experiment
+
+_ROBUST = ("median", "trimmed-mean", "krum", "multi-krum")
+
+
+def against_submodels(experiment: Experiment) -> str | None:
+    """Returns the first setting that needs whole models, with the reason; None if there is none."""
+    strategy = experiment.aggregation.strategy
+    conflicts = {
+        "participation.residents: sites have no turns": experiment.residents,
+        "[privacy], which protects only updates of the whole model": experiment.privacy,
+        "[secure_aggregation], which adds only updates of one size": experiment.secure_aggregation,
+        "[[update]], whose steps need updates of one size": experiment.update,
+        f"{strategy}, whose clients correct every weight": strategy in OF_STRATEGY,
+        f"{strategy}, which would take the missing values for votes": strategy in _ROBUST,
+    }
+    return next((setting for setting, is_set in conflicts.items() if is_set), None)
+
+
+def check_lora_ranks(experiment: Experiment) -> None:
+    """Raises: ValueError if ``participation.lora_ranks`` does not fit the experiment."""
+    ranks = experiment.participation.lora_ranks
+    if ranks is None:
+        return
+    if setting := against_submodels(experiment):
+        raise ValueError(
+            f"participation.lora_ranks does not work with {setting}. Remove one of the two"
+        )
+    if len(ranks) > experiment.task.clients:
+        raise ValueError(
+            f"participation.lora_ranks has {len(ranks)} ranks, but task.clients is "
+            f"{experiment.task.clients}"
+        )
