@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -18,6 +19,7 @@ NAMED = {
 RISES = {"accuracy": True, "loss": False, **NAMED}
 #: The beginning of the name of a named metric's mean over sites, which is not the metric itself.
 SITE_MEAN = "site_mean_"
+_ACCURACY = re.compile("(validation_|personal_|global_)*accuracy")
 _DIRECTIONS = {"highest": True, "lowest": False}
 
 
@@ -56,6 +58,15 @@ class Criterion(NamedTuple):
     def score(self, value: float) -> float:
         """Returns a number that is larger for better values. For a score, returns the value."""
         return value if self.rises else -value
+
+
+def metric_text(name: str, value: float) -> str:
+    """Returns a metric's value as all displays show it. The live page does the same.
+
+    >>> metric_text("validation_accuracy", 0.917), metric_text("loss", 0.123456)
+    ('91.70%', '0.1235')
+    """
+    return f"{value:.2%}" if _ACCURACY.fullmatch(name) else f"{value:.4g}"
 
 
 def criterion_of(best_by: str | None, metrics: Mapping[str, object]) -> Criterion:

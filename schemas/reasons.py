@@ -10,7 +10,7 @@ REASONS: Mapping[str, str] = {
     "incomplete": "some parts of the message never arrived",
     "too_large": "the message has far more bytes than an update of this model can have",
     "wrong_type": "this kind of message does not belong in this queue",
-    "unknown_run": "the message belongs to another run",
+    "unknown_run": "the message belongs to another run, which may have left it in the queue",
     "forged": (
         "the update's id does not match its client and turn, or the update was not sent by this "
         "client's user on the broker"

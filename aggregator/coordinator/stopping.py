@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from fluffle.aggregator.strategies.scores import decisive, score_of
 from fluffle.base.saved import saved
 from fluffle.schemas import Evaluation
-from fluffle.schemas.criterion import criterion_of
+from fluffle.schemas.criterion import criterion_of, metric_text
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.schemas.site_metrics import is_mean
 
@@ -65,18 +65,19 @@ class Stopping:
             prefix = f"the sites' mean {prefix}"
         self._wait(version, metrics)
         if target is not None and accuracy >= target:
-            return f"{prefix}accuracy {accuracy:.4f} was reached"
+            return f"{prefix}accuracy {metric_text('accuracy', accuracy)} was reached"
         criterion = criterion_of(self._table.best_by, decisive(metrics))
         value = criterion.value_in(decisive(metrics))
         if is_mean(self.yardstick) and criterion.name == "auc" and "auc" in metrics:
             prefix = "all sites' "  # it comes from their bins, and is no mean
         wanted = self._table.target_value
         if value is not None and wanted is not None and criterion.score(value - wanted) >= 0:
-            return f"{prefix}{criterion.name} {value:.4g} was reached"
+            return f"{prefix}{criterion.name} {metric_text(criterion.name, value)} was reached"
         patience = self._table.patience
         if patience is not None and self._waited >= patience and self._best is not None:
+            best = metric_text(criterion.name, criterion.score(self._best))
             return (
-                f"{prefix}{criterion.name} was not better than {criterion.score(self._best):.4g} "
+                f"{prefix}{criterion.name} was not better than {best} "
                 f"in {self._waited} evaluations in a row"
             )
         return None

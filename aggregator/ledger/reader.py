@@ -169,9 +169,12 @@ class LedgerReader:
 
     def kept(self) -> tuple[int, int]:
         """Returns the number of complete updates that the run has stored, and their size in
-        bytes.
+        bytes. The weights of version 0 are stored too, but count only for the size.
         """
-        ((updates, size),) = self.query("SELECT COUNT(*), TOTAL(bytes) FROM kept")
+        ((updates, size),) = self.query(
+            "SELECT COUNT(NULLIF(turn, 0)), TOTAL(bytes)"
+            " FROM kept LEFT JOIN updates USING (update_id)"
+        )
         return updates, int(size)
 
     def evaluations(self) -> list[tuple[int, str, int, float]]:

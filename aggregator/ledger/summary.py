@@ -63,6 +63,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "accuracy": now.metrics.get("accuracy"),
         "loss": now.metrics.get("loss"),
         "metrics": now.of_model,
+        "best_by": now.experiment.experiment.best_by,
         "measured_on": measured_on(ledger, now),
         "by_client": now.by_client or None,
         "personal": personal(ledger, now.own_models),

@@ -299,12 +299,12 @@ def newest_versions(ledger: LedgerReader, most: int) -> list[Made]:
     return [Made(*row) for row in reversed(rows)]
 
 
-def updates_after(ledger: LedgerReader, version: int, most: int) -> list[tuple[str, int, int, int]]:
-    """Returns client, base version, version and staleness of the updates in later versions, the
-    newest first.
+def updates_after(ledger: LedgerReader, version: int, most: int) -> list[Any]:
+    """Returns client, base version, version, staleness and ``slot_s`` of the updates in later
+    versions, the newest first.
     """
     return ledger.query(
-        "SELECT client, base_version, version, staleness FROM updates"
+        "SELECT client, base_version, version, staleness, slot_s FROM updates"
         " WHERE version > ? ORDER BY version DESC LIMIT ?",
         version,
         most,

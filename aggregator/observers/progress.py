@@ -14,6 +14,7 @@ from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.strategies.balanced import memory_note
 from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.scores import decisive
+from fluffle.schemas.criterion import criterion_of, metric_text
 
 log = logging.getLogger(__name__)
 _EVERY_S = 1.0
@@ -23,11 +24,10 @@ class Progress(Observer):
     """Logs the beginning of the run, each version, and the end."""
 
     def __init__(self, coordinator: Coordinator, clock: Callable[[], float]) -> None:
-        """clock: returns the time in seconds since an arbitrary moment."""
+        """clock: returns the run's present time, as the coordinator gets it."""
         self._coordinator = coordinator
         self._clock = clock
-        self._began = clock()
-        self._last = self._began - _EVERY_S
+        self._last = clock() - _EVERY_S
         self._left_out = 0
         self._told = False
 
@@ -42,7 +42,8 @@ class Progress(Observer):
     def after(self, effect: Effect) -> None:
         """Log a new version, or the end of the run."""
         if isinstance(effect, Finish):
-            at = f"version {self._coordinator.version} after {self._clock() - self._began:.1f} s"
+            elapsed_s = self._coordinator.elapsed_s(self._clock())
+            at = f"version {self._coordinator.version} after {elapsed_s:.1f} s"
             log.info(f"{effect.status} at {at}; {self._counted()}")
         elif isinstance(effect, MakeVersion):
             if effect.version == 0:
@@ -64,14 +65,15 @@ class Progress(Observer):
             logging.getLogger(memory_note.__module__).info(note)
 
     def _counted(self) -> str:
-        """Returns the number of counted updates, and the newest accuracy or loss."""
+        """Returns the number of counted updates, and the newest value of the deciding metric."""
         counted = f"{self._coordinator.updates} updates counted"
         if (evaluated := self._coordinator.evaluated) is None:
             return counted
         part = "test" if evaluated.has_test else "validation"
         metrics = evaluated.metrics if evaluated.has_test else decisive(evaluated.metrics)
-        for name in ("accuracy", "loss"):
+        criterion = criterion_of(self._coordinator.experiment.experiment.best_by, metrics)
+        for name in (*criterion.names, "accuracy", "loss"):
             if name in metrics:
-                measured = f"{part} {name} {metrics[name]:.4g}"
+                measured = f"{part} {name} {metric_text(name, metrics[name])}"
                 return f"{counted}; {measured} at version {evaluated.version}"
         return counted

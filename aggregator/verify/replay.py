@@ -251,7 +251,8 @@ def _updates(
                 f"update {update_id} was archived as {says}, but the ledger describes it in "
                 "another way"
             )
-        done.updates += 1
+        if turn > 0:  # turn 0 has sent the weights of version 0
+            done.updates += 1
         done.bytes += len(body)
         yield update.model_copy(update=facts.get(update_id)), staleness
 

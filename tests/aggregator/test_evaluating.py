@@ -100,7 +100,7 @@ def test_a_run_ends_when_its_last_version_is_measured_on_test_examples(tmp_path:
     summary = summarise(ledger)
     ledger.close()
     assert summary["accuracy"] == 0.625
-    assert summary["detail"] == "validation accuracy 0.7500 was reached"
+    assert summary["detail"] == "validation accuracy 75.00% was reached"
 
 
 def test_steps_get_shorter_by_the_factor_after_so_many_that_are_no_better() -> None:

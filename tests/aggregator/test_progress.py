@@ -31,6 +31,18 @@ def test_versions_are_logged_at_most_one_a_second_and_the_end_always(
     assert said[-1].startswith("finished at version 5 after 1.0 s; 5 updates counted")
 
 
+def test_the_last_line_counts_the_time_of_earlier_starts(tmp_path: Path, said: list[str]) -> None:
+    federation = Federation(tmp_path, experiment={"versions": 5}, aggregation={"quorum": 1})
+    federation.answer(1)
+    federation.now += 7.0
+    federation.answer(1)
+    federation.die()
+    federation.start()
+    federation.now += 2.0
+    federation.finish()
+    assert said[-1].startswith("finished at version 5 after 9.0 s")
+
+
 def test_a_command_that_shows_progress_itself_turns_it_off(tmp_path: Path, said: list[str]) -> None:
     with logs.silenced(progress.log):
         federation = Federation(tmp_path, experiment={"versions": 5}, aggregation={"quorum": 1})

@@ -154,7 +154,7 @@ def test_an_open_buffer_has_the_sums_of_its_updates(tmp_path: Path) -> None:
     federation.die()
     # Then the replay counts them, and not the one that only the broker has
     result = replayed(tmp_path)
-    assert (result.problem, result.versions, result.updates) == (None, 0, 3)
+    assert (result.problem, result.versions, result.updates) == (None, 0, 2)
 
 
 def test_a_crash_between_file_and_transaction_leaves_bytes_that_harm_nobody(
@@ -175,7 +175,7 @@ def test_a_crash_between_file_and_transaction_leaves_bytes_that_harm_nobody(
     result = replayed(tmp_path)
     assert (result.problem, result.versions) == (None, 6)
     ledger = LedgerReader(tmp_path)
-    assert ledger.kept()[0] == ledger.count("updates") == result.updates
+    assert ledger.kept()[0] == ledger.count("updates WHERE turn > 0") == result.updates
     assert (tmp_path / UPDATES / "updates-e9-000001.msgpack").exists()
 
 

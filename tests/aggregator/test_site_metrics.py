@@ -58,7 +58,7 @@ def test_the_mean_chooses_the_best_version_and_stops_the_run_also_after_a_restar
     measure(run, a=0.7, b=0.7)
     assert best(run) == 2
     assert now(run).detail == (
-        "the sites' mean accuracy was not better than 0.8 in 4 evaluations in a row"
+        "the sites' mean accuracy was not better than 80.00% in 4 evaluations in a row"
     )
 
 
@@ -189,7 +189,7 @@ def test_a_site_is_compared_with_what_the_others_had_at_its_version(tmp_path: Pa
     measure(run, a=0.93, b=0.91, wrong=0.47)
     (far,) = [site for site in now(run).sites if site.far]
     assert far.name == "wrong"
-    assert far.far.startswith("version 2 has accuracy 47.0% at this site, but 91.0% at the other")
+    assert far.far.startswith("version 2 has accuracy 47.00% at this site, but 91.00% at the")
 
 
 @pytest.mark.parametrize(

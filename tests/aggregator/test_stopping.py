@@ -41,7 +41,7 @@ def test_what_was_evaluated_before_counts_and_what_comes_twice_does_not() -> Non
     assert stopping.reason(4, {"accuracy": 0.5}) is None
     assert stopping.reason(3, {"accuracy": 0.5}) is None
     reason = stopping.reason(5, {"accuracy": 0.5})
-    assert reason == "accuracy was not better than 0.6 in 2 evaluations in a row"
+    assert reason == "accuracy was not better than 60.00% in 2 evaluations in a row"
 
 
 def test_validation_decides_and_test_is_reported() -> None:
@@ -51,11 +51,11 @@ def test_validation_decides_and_test_is_reported() -> None:
 
     stopping = Stopping(ExperimentTable(target_accuracy=0.9))
     assert stopping.reason(1, both(0.99, 0.89)) is None
-    assert stopping.reason(2, both(0.5, 0.91)) == "validation accuracy 0.9100 was reached"
+    assert stopping.reason(2, both(0.5, 0.91)) == "validation accuracy 91.00% was reached"
     patient = Stopping(ExperimentTable(patience=1))
     assert patient.reason(1, both(0.1, 0.8)) is None
     assert patient.reason(2, both(0.9, 0.8)) == (
-        "validation accuracy was not better than 0.8 in 1 evaluations in a row"
+        "validation accuracy was not better than 80.00% in 1 evaluations in a row"
     )
     # Then the best version is the best by validation
     assert score_of(both(0.9, 0.2)) == 0.2

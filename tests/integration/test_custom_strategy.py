@@ -55,7 +55,7 @@ def test_it_runs_under_both_clocks_and_is_replayed_from_the_run_folder(
     (own.parent / "halflife.py").unlink()
     replayed = start("verify", out, "--replay")
     assert replayed.wait() == 0, replayed.output
-    assert "replayed 12 versions from 37 kept updates" in replayed.output
+    assert "replayed 12 versions from 36 kept updates" in replayed.output
 
 
 def test_the_aggregator_alone_loads_it_and_workers_need_nothing_of_it(

@@ -55,11 +55,11 @@ def test_a_run_killed_in_the_middle_of_its_checkpoints_replays_byte_for_byte(
     assert aggregator.wait() == 0, aggregator.output
     assert worker.wait() == 0, worker.output
     said = verified(start, out, "--replay", *where)
-    assert "replayed 40 versions from 321 kept updates" in said
+    assert "replayed 40 versions from 320 kept updates" in said
     assert "byte for byte the same" in said
     assert "the newest model on the broker is version 40 of the leader's epoch 5" in said
     assert "messages are in the queue updates.rejected; this run rejected 0" in said
-    assert aggregator.summary()["kept_updates"] == 321
+    assert aggregator.summary()["kept_updates"] == 320
     assert aggregator.output.count("keep_updates archives up to") == 1
 
 

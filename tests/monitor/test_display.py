@@ -9,12 +9,19 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from fluffle.aggregator.ledger.summary import summarise
+from fluffle.aggregator.ledger.view import opened
 from fluffle.base import logs
+from fluffle.broker import Envelope
 from fluffle.monitor.display import Display, print_summary, readable
+from fluffle.monitor.pace import Pace
+from fluffle.schemas import Assignment, Evaluation, RunStamp
 from fluffle.worker.datasets import Source, cache
+from tests.aggregator.scripted import Federation
 from tests.worker.test_datasets import absent, good, recipe
 
 _log = logging.getLogger("fluffle.test")
+TURN = {"assignment_id": "earlier:1:0", "client": "0", "turn": 1, "version": 0, "kind": "train"}
 
 
 def test_what_others_wrote_is_shown_as_it_is(capfd: pytest.CaptureFixture[str]) -> None:
@@ -51,6 +58,65 @@ def test_a_task_without_an_accuracy_shows_its_loss_and_metrics(
     metrics: dict[str, float], shown: list[tuple[str, str]]
 ) -> None:
     assert readable(metrics) == shown
+
+
+def summary_rows(folder: Path) -> dict[str, str]:
+    seen = io.StringIO()
+    with opened(folder) as ledger:
+        print_summary(Console(file=seen), summarise(ledger), folder)
+    rows = [line.split("  ", 1) for line in seen.getvalue().splitlines()]
+    return {name: value.strip() for name, value in rows}
+
+
+@pytest.mark.parametrize(("best_by", "value"), [("auc", "0.875"), ("loss", "0.25")])
+def test_all_displays_begin_with_the_metric_that_decides(
+    tmp_path: Path, said: list[str], best_by: str, value: str
+) -> None:
+    tables = {"aggregation": {"quorum": 1}, "evaluation": {"every_updates": 1}}
+    federation = Federation(tmp_path, experiment={"best_by": best_by}, **tables)
+    federation.answer(1)
+    metrics = {"accuracy": 0.5, "loss": 0.25, "auc": 0.875}
+    run = federation.service.coordinator.run
+    measured = Evaluation(run=run, version=0, worker="e", metrics=metrics, examples=9)
+    federation.worker.submit(Envelope.of(measured))
+    federation.settle()
+    with Display("run", quiet=True) as display:
+        assert display.fields(federation.service)[1] == (f"test {best_by}", value)
+    federation.now += 1.0
+    federation.answer(1)
+    assert said[-1].endswith(f"test {best_by} {value} at version 0")
+    shown = [row for row in summary_rows(tmp_path).items() if row[0].startswith("test")]
+    assert shown[:2] == [(f"test {best_by}", value), ("test accuracy", "50.00%")]
+
+
+def test_the_summary_sets_leftovers_of_another_run_apart_and_counts_kept_updates(
+    tmp_path: Path,
+) -> None:
+    federation = Federation(tmp_path, experiment={"versions": 3}, aggregation={"quorum": 1})
+    earlier = Assignment(run=RunStamp(run_id="earlier", run_started=1, epoch=1), **TURN)
+    federation.worker.submit(Envelope.of(federation.update(earlier)))
+    federation.finish(turns_at_once=1)
+    rows = summary_rows(tmp_path)
+    assert rows["updates"].startswith("3 counted, 1 rejected (1 left over from another run), ")
+    assert rows["kept updates"].startswith("3 updates, ")
+
+
+def test_the_pace_is_steady_if_a_version_takes_a_minute() -> None:
+    pace = Pace()
+    for second in range(500):
+        version = second // 60
+        pace.see(second, version, updates=3 * version)
+        expected = pytest.approx((3 / 60, 600 - second)) if version else None
+        assert pace.rates(second, last_version=10) == expected
+
+
+def test_the_pace_falls_while_a_version_is_overdue_and_forgets_a_slow_beginning() -> None:
+    pace = Pace()
+    pace.see(0, 0, updates=0)
+    for version in range(1, 31):
+        pace.see(100 + version, version, updates=version)
+    assert pace.rates(130, last_version=40) == pytest.approx((1, 10))
+    assert pace.rates(146, last_version=40) == pytest.approx((0.5, 19))
 
 
 def test_a_run_that_was_stopped_says_so_and_its_report_line_can_be_pasted(tmp_path: Path) -> None:

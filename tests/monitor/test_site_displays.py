@@ -13,7 +13,7 @@ from fluffle.results.report.page import write_report
 from tests.aggregator.scripted_sites import SiteFederation
 from tests.stored.commands import fluffle
 
-FAR = "version 3 has accuracy 47.0% at this site, but 92.0% at the other sites"
+FAR = "version 3 has accuracy 47.00% at this site, but 92.00% at the other sites"
 
 
 def measure(run: SiteFederation, north: float, south: float, west: float) -> None:
@@ -34,8 +34,8 @@ def run(tmp_path: Path) -> SiteFederation:
 
 def test_status_has_a_row_for_each_site_and_names_the_far_one(run: SiteFederation) -> None:
     words = " ".join(fluffle("status", run.folder)[1].split())
-    assert "north 3 100 93.0% 0.07 south 3 100 47.0% 0.53" in words
-    assert "quiet not shared – – – mean of sites 77.0% 0.23" in words
+    assert "north 3 100 93.00% 0.07 south 3 100 47.00% 0.53" in words
+    assert "quiet not shared – – – mean of sites 77.00% 0.23" in words
     assert f"south: {FAR}" in words
 
 
@@ -71,7 +71,7 @@ def test_the_live_page_gets_a_growing_curve_for_each_site(run: SiteFederation) -
 
 def test_the_report_has_a_table_and_a_figure(run: SiteFederation, tmp_path: Path) -> None:
     page = write_report([run.folder], tmp_path / "report").read_text(encoding="utf-8")
-    assert '<th scope="row">south</th><td>3</td><td>100</td><td>47.0%</td>' in page
+    assert '<th scope="row">south</th><td>3</td><td>100</td><td>47.00%</td>' in page
     assert f"<strong>south:</strong> {FAR}" in page
     figure = (tmp_path / "report" / "by-site.svg").read_text(encoding="utf-8")
     assert [site in figure for site in ("north", "south", "quiet")] == [True, True, False]

@@ -79,6 +79,13 @@ def test_a_run_without_an_aggregator_says_so(status: str, ago_s: float | None, l
     assert bool(found) != led
 
 
+def test_only_an_aggregator_that_ended_in_order_has_logged_the_reason() -> None:
+    assert "last line" in why_nobody_leads("stopped", None)
+    killed = why_nobody_leads("running", time.time() - 3600)
+    assert "last line" not in killed
+    assert "kill -9" in killed
+
+
 def test_a_full_disk_is_named() -> None:
     assert why_no_room(free=5_000_000, needed=5_000_000) == ""
     assert why_no_room(free=4_999_999, needed=5_000_000).startswith("The disk of the run folder is")
@@ -87,6 +94,7 @@ def test_a_full_disk_is_named() -> None:
 
 def test_updates_that_are_mostly_rejected_are_reported_with_the_reason() -> None:
     assert why_rejected(257, {"late": 3}) == ""
+    assert why_rejected(0, {"unknown_run": 30}) == ""
     found = why_rejected(257, {"too_stale": 340, "late": 3})
     assert found.startswith(
         "343 of 600 updates were rejected. The most common reason is too_stale: "

@@ -109,13 +109,20 @@ def test_the_timeline_has_each_clients_updates_and_losses(tmp_path: Path) -> Non
     assert run["timeline"]["versions"] == [[0, 1.0], [1, 10.0], [2, 20.0]]
     rows = {one["name"]: sorted(one["updates"]) + one["lost"] for one in run["timeline"]["clients"]}
     assert rows == {
-        "0": [[0, 1, 0], [0, 2, 1], [1, 2, 0]],
-        "1": [[0, 1, 0]],
-        "2": [[0, 2, 1]],
+        "0": [[0, 1, 0, None], [0, 2, 1, None], [1, 2, 0, None]],
+        "1": [[0, 1, 0, None]],
+        "2": [[0, 2, 1, None]],
         "3": [[2, "dropout"]],
         "4": [[2, "failure"]],
     }
     assert run["mean_staleness"] == 0.4
+
+
+def test_the_timeline_of_simulated_cohorts_says_when_a_client_answered(tmp_path: Path) -> None:
+    folder = write_run(tmp_path / "run", clock="virtual", participation={"mode": "cohort"})
+    run = RunReading(folder, "run").look()
+    assert run is not None
+    assert run["timeline"]["clients"][1] == {"name": "1", "updates": [[0, 1, 0, 8.0]], "lost": []}
 
 
 def test_what_is_added_later_is_what_one_look_would_have_seen(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from fluffle.aggregator.ledger.facts import sums
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.scores import decisive
 from fluffle.aggregator.strategies.stability import instability
-from fluffle.schemas.criterion import RISES, criterion_of
+from fluffle.schemas.criterion import RISES, criterion_of, metric_text
 
 #: An accuracy, or a named metric such as the AUC, is much worse if it is this much below the best.
 ACCURACY_DROP = 0.05
@@ -45,10 +45,11 @@ class Decline:
     cause: str
 
     def __str__(self) -> str:
-        form = ".1%" if self.metric == "accuracy" else ".4g"
+        last = metric_text(self.metric, self.last)
+        best = metric_text(self.metric, self.best)
         return (
-            f"Version {self.last_version} ({self.metric} {self.last:{form}}) is much worse than "
-            f"version {self.best_version} ({self.best:{form}}). {self.cause}"
+            f"Version {self.last_version} ({self.metric} {last}) is much worse than "
+            f"version {self.best_version} ({best}). {self.cause}"
         )
 
 

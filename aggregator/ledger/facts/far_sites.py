@@ -8,6 +8,7 @@ from statistics import median
 
 from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.strategies.scores import decisive
+from fluffle.schemas.criterion import metric_text
 
 #: An accuracy is much worse if it is this much below the median of the other sites, and if the gap
 #: is this many standard errors of the site's held-out examples.
@@ -35,11 +36,10 @@ def why_far(own: SiteResult, others: Sequence[SiteResult]) -> str:
         is_far = metrics[name] > LOSS_FACTOR * usual > 0
     if not is_far:
         return ""
-    form = ".1%" if name == "accuracy" else ".4g"
     return (
-        f"version {own.version} has {name} {metrics[name]:{form}} at this site, but "
-        f"{usual:{form}} at the other sites (median). The site's data may have other units or "
-        "labels: compare them with fluffle statistics."
+        f"version {own.version} has {name} {metric_text(name, metrics[name])} at this site, but "
+        f"{metric_text(name, usual)} at the other sites (median). The site's data may have other "
+        "units or labels: compare them with fluffle statistics."
     )
 
 

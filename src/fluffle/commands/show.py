@@ -15,6 +15,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     from fluffle.aggregator.ledger.record import read_environments
     from fluffle.config.differences import not_defaults, shown
     from fluffle.monitor.display import print_in_two_columns, readable, with_detail
+    from fluffle.monitor.standstill import rejected_text
     from fluffle.results.run import Run
     from fluffle.schemas.spread import OF_SITES
 
@@ -26,8 +27,8 @@ def show(folder: Path, json: options.OneLine = False) -> None:
         about = {"summary": summary, "clock": run.clock, "settings": settings}
         print_json(about | {"environments": environments})
         return
-    rejected = sum(summary["updates_rejected"].values())
-    lost = f"{rejected:,} rejected, {summary['failures']:,} failures"
+    rejected = rejected_text(summary["updates_rejected"])
+    lost = f"{rejected}, {summary['failures']:,} failures"
     virtual_s = summary["virtual_s"]
     time = f"{summary['wall_s']:,.1f} s" if virtual_s is None else f"{virtual_s:,.1f} s (virtual)"
     rows = [
@@ -36,7 +37,7 @@ def show(folder: Path, json: options.OneLine = False) -> None:
         ("clock", run.clock),
         ("versions", f"{summary['versions']:,}"),
         ("updates", f"{summary['updates_counted']:,} counted, {lost}"),
-        *readable(summary["metrics"]),
+        *readable(summary["metrics"], run.experiment.experiment.best_by),
         *([("measured on", OF_SITES)] if summary.get("measured_on") == OF_SITES else []),
         ("time", time),
         *[(name, shown(value)) for name, value in settings.items()],

@@ -120,11 +120,12 @@ def _sizes_in(folder: Path) -> list[int]:
 def of_broker(url: str, federation: str) -> dict[str, Any]:
     """Returns the status from the broker, for a user who can only read. Raises: UserError."""
     from fluffle.broker.admin.inspection import inspect_federation, last_glimpse
-    from fluffle.monitor.standstill import why_it_waits, why_nobody_leads
+    from fluffle.monitor.standstill import STOPPED, VANISHED, why_it_waits
 
     view = inspect_federation(url, federation)
     live = last_glimpse(url, federation)
     newest = view.newest
+    without_leader = {"": VANISHED, "stopped": STOPPED} if view.led is False else {}
     keys = ("run_id", "epoch", "version", "attempt", "final")
     return {
         "where": view.where,
@@ -143,9 +144,7 @@ def of_broker(url: str, federation: str) -> dict[str, Any]:
             "of_versions": live.of_versions,
             "at": live.at,
             "trained_on": sorted({worker.trained_on for worker in live.present} - {""}),
-            "waits": why_nobody_leads("stopped", None)
-            if view.led is False and live.ended in ("", "stopped")
-            else why_it_waits(live),
+            "waits": without_leader.get(live.ended) or why_it_waits(live),
         },
     }
 
@@ -156,19 +155,20 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
 
     from fluffle.monitor.display import print_in_two_columns, with_detail
     from fluffle.monitor.participation import failed_client_rows
-    from fluffle.monitor.standstill import why_rejected
+    from fluffle.monitor.standstill import rejected_text, why_rejected
+    from fluffle.schemas.criterion import metric_text
 
-    rejected = sum(run["updates_rejected"].values())
+    rejected = rejected_text(run["updates_rejected"])
     lines = [
         ("run", f"{run['run_id']}: {with_detail(run)}"),
         ("waits", run["waits"] or None),
         ("version", f"{run['versions']} of {run['of_versions']}, made {_ago(run['made_at'])}"),
-        ("updates", f"{run['updates_counted']} counted, {rejected} rejected"),
+        ("updates", f"{run['updates_counted']} counted, {rejected}"),
         ("lost", f"{run['failures']} failures, {run['dropouts']} dropouts"),
         *failed_client_rows(run["failed_clients"]),
         ("trained on", ", ".join(run["trained_on"]) or None),
         ("disk", f"{human_bytes(run['folder_bytes'])}, {human_bytes(run['free_bytes'])} free"),
-        *[(name, f"{value:.4g}") for name, value in run["metrics"].items()],
+        *[(name, metric_text(name, value)) for name, value in run["metrics"].items()],
         ("best", None if run["best_version"] is None else f"version {run['best_version']}"),
         ("warning", run["warning"]),
     ]

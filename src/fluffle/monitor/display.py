@@ -6,7 +6,6 @@ import logging
 import os
 import sys
 import time
-from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -28,7 +27,10 @@ from fluffle.base.sizes import MB, human_bytes
 from fluffle.base.terminal import ALIKE
 from fluffle.monitor.decline import decline_in, decline_warning
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
+from fluffle.monitor.pace import Pace
 from fluffle.monitor.participation import participation_rows
+from fluffle.monitor.standstill import rejected_text
+from fluffle.schemas.criterion import criterion_of, metric_text
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import CLIENT, GLOBAL, OF_SITES, PERSONAL
 from fluffle.worker.engines.model_files import saved_model
@@ -36,8 +38,6 @@ from fluffle.worker.engines.model_files import saved_model
 _log = logging.getLogger(__name__)
 
 _LINE_EVERY_S = 10.0
-#: Rates are averages over this time, in seconds.
-_WINDOW_S = 15.0
 _AT_SITES = "each site's examples; the values are means over the sites"
 _LACKING = "the global model, in which the weights of weights.keep are untrained"
 
@@ -79,7 +79,7 @@ class Display:
             self.console = Console(file=own, highlight=False)
             self._live = Live(console=self.console, refresh_per_second=5, transient=True)
             self._is_live = self.console.is_terminal
-        self._history: deque[tuple[float, int, int]] = deque()
+        self._pace = Pace()
         self._last_line = -_LINE_EVERY_S
         self._fetched = ""
 
@@ -115,9 +115,11 @@ class Display:
 
     def show(self, service: AggregatorService) -> None:
         """Show the state of the service's run. Called a few times a second."""
+        if (now := service.coordinator) is not None:
+            self._pace.see(time.monotonic(), now.version, now.updates)
         if self._live.is_started:
             self._live.update(self._block(service))
-        elif service.coordinator is not None and self._line_is_due():
+        elif now is not None and self._line_is_due():
             _log.info("  ".join(f"{key} {value}" for key, value in self.fields(service)))
 
     def fetching(self, what: str, done: int, total: int | None) -> None:
@@ -160,43 +162,31 @@ class Display:
         experiment = service.experiment
         if now is None:
             return []
-        measured = readable(now.evaluated.metrics) if now.evaluated else []
+        best_by = experiment.experiment.best_by
+        measured = readable(now.evaluated.metrics, best_by) if now.evaluated else []
         if experiment.keeps_weights:
             measured = [(f"global model's {name}", value) for name, value in measured]
         versions = experiment.experiment.versions
         buffered = now.buffer.size
-        per_s, left_s = self._rates(now.updates + buffered, now.version, versions)
+        rates = self._pace.rates(time.monotonic(), versions)
         of_quorum = f"of {experiment.quorum}" if experiment.aggregation.has_quorum else "updates"
         slots = f"{presence.workers} with {presence.slots} slots" if presence else ""
         return [
             ("version", f"{now.version} of {versions}"),
             *(measured[:1] or [("evaluation", "–")]),
-            ("updates/s", "–" if per_s is None else f"{per_s:.1f}"),
+            ("updates/s", _rate(rates.updates_per_s) if rates else "–"),
             *([("workers", slots)] if presence and presence.workers else []),
             # Sites get no turns.
             *([("in flight", str(len(now.turns.open)))] if experiment.task.clients else []),
             ("buffer", f"{buffered} {of_quorum}"),
-            ("time left", "–" if left_s is None else _duration(left_s)),
+            ("time left", _duration(rates.left_s) if rates else "–"),
         ]
-
-    def _rates(self, updates: int, version: int, total: int) -> tuple[float | None, float | None]:
-        """Returns the updates per second, and how many seconds are left until the last version."""
-        self._history.append((time.monotonic(), updates, version))
-        while self._history[-1][0] - self._history[0][0] > _WINDOW_S:
-            self._history.popleft()
-        (then, updates_then, version_then) = self._history[0]
-        (last, *_) = self._history[-1]
-        passed = last - then
-        if passed < 1 or version == version_then:
-            return None, None
-        left_s = passed / (version - version_then) * (total - version)
-        return (updates - updates_then) / passed, left_s
 
 
 def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> None:
     """Print the result of a run."""
-    rejected = sum(summary["updates_rejected"].values())
-    lost = f"{rejected} rejected, {summary['dropouts']} dropouts, {summary['failures']} failures"
+    rejected = rejected_text(summary["updates_rejected"])
+    lost = f"{rejected}, {summary['dropouts']} dropouts, {summary['failures']} failures"
     peak = summary.get("peak_rss_mb")  # only the process that worked on the run has measured it
     kept = summary.get("kept_updates")
     rows = [
@@ -204,7 +194,7 @@ def print_summary(console: Console, summary: dict[str, Any], folder: Path) -> No
         ("versions", str(summary["versions"])),
         ("updates", f"{summary['updates_counted']} counted, {lost}"),
         *participation_rows(summary),
-        *(readable(summary["metrics"]) or [("evaluation", "–")]),
+        *(readable(summary["metrics"], summary.get("best_by")) or [("evaluation", "–")]),
         ("measured on", _LACKING if _lacks_own_models(summary) else None),
         ("measured on", _at_sites(summary) if summary.get("measured_on") == OF_SITES else None),
         ("warning", decline_warning(decline_in(summary), folder)),
@@ -251,12 +241,12 @@ def _at_sites(summary: Mapping[str, Any]) -> str:
     return _AT_SITES + (", but auc is that of all examples" if "auc" in summary["metrics"] else "")
 
 
-def readable(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
+def readable(metrics: Mapping[str, float], best_by: str | None = None) -> list[tuple[str, str]]:
     """Returns the metrics of an evaluation in the order in which they are shown: first those on
     test examples, then those on validation examples.
 
-    In both groups, the accuracy comes first, or the loss if there is no accuracy. The task's other
-    metrics follow. The clients' own models come last.
+    In both groups, the metric that decides comes first (best_by: as in the experiment). The task's
+    other metrics follow. The clients' own models come last.
     """
     parts: dict[str, dict[str, float]] = {"test": {}, "validation": {}}
     own = _own_models(metrics)
@@ -267,7 +257,7 @@ def readable(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
             parts["validation"][name.removeprefix(VALIDATION)] = value
         elif not name.startswith(CLIENT):
             parts["test"][name] = value
-    return [row for part, found in parts.items() for row in _readable(part, found)] + own
+    return [row for part, found in parts.items() for row in _readable(part, found, best_by)] + own
 
 
 def _own_models(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
@@ -287,15 +277,13 @@ def _own_models(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
     return rows
 
 
-def _readable(part: str, metrics: dict[str, float]) -> list[tuple[str, str]]:
-    shown = {name: f"{value:.4g}" for name, value in metrics.items()}
-    if "accuracy" in metrics:
-        del shown["accuracy"]
-        shown.pop("loss", None)
-        shown = {"accuracy": _percent(metrics["accuracy"]), **shown}
-    elif "loss" in shown:
-        shown = {"loss": shown.pop("loss"), **shown}
-    return [(f"{part} {name.replace('_', ' ')}", value) for name, value in shown.items()]
+def _readable(part: str, metrics: dict[str, float], best_by: str | None) -> list[tuple[str, str]]:
+    deciding = criterion_of(best_by, metrics).names
+    first = [name for name in (*deciding, "accuracy", "loss") if name in metrics]
+    names = list(dict.fromkeys([*first, *metrics]))
+    if "accuracy" in names and "loss" in names and "loss" not in deciding:
+        names.remove("loss")
+    return [(f"{part} {n.replace('_', ' ')}", metric_text(n, metrics[n])) for n in names]
 
 
 def _privacy(found: dict[str, Any] | None) -> list[tuple[str, str]]:
@@ -310,6 +298,12 @@ def _percent(value: float | None) -> str:
     return "–" if value is None else f"{value:.2%}"
 
 
+def _rate(per_s: float) -> str:
+    return f"{per_s:.1f}" if per_s >= 1 else f"{per_s:.2g}"
+
+
 def _duration(seconds: float) -> str:
     minutes, rest = divmod(round(seconds), 60)
+    if minutes >= 120:
+        return f"{minutes // 60} h {minutes % 60:02d} min"
     return f"{minutes} min {rest:02d} s" if minutes else f"{rest} s"

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from fluffle.aggregator.coordinator.site_means import mean
 from fluffle.aggregator.ledger.facts.sites import Site
+from fluffle.schemas.criterion import metric_text
 
 #: The largest number of metrics that get a column.
 _COLUMNS = 4
@@ -31,7 +32,4 @@ def site_table(sites: Sequence[Site]) -> list[list[str]]:
 
 
 def _cells(metrics: Mapping[str, float], names: Sequence[str]) -> list[str]:
-    return [
-        format(metrics[name], ".1%" if name == "accuracy" else ".4g") if name in metrics else "–"
-        for name in names
-    ]
+    return [metric_text(name, metrics[name]) if name in metrics else "–" for name in names]

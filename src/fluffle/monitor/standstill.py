@@ -19,6 +19,17 @@ _SEVERAL = 3
 _LONGER = 3
 #: From this share of its time on, a leader with waiting updates is the bottleneck.
 _BUSY = 0.7
+#: The reason to reject a message that an earlier run has left in the queue.
+_LEFTOVER = "unknown_run"
+STOPPED = (
+    "No aggregator leads this run. The last line of the aggregator's log names the reason. "
+    "Correct the cause, then start the aggregator again with the same command."
+)
+VANISHED = (
+    "No aggregator leads this run. The last one fell silent without ending, so its log may name no "
+    "reason: it was killed (kill -9, or full memory), its machine went down, or it hangs. If its "
+    "process is gone, start it again with the same command."
+)
 _REMEDIES = {
     "fold": "adding up updates. Use a faster CPU, a simpler strategy, or fewer workers",
     "commit": "storing versions. Use a faster disk, or a larger aggregation.quorum",
@@ -44,13 +55,10 @@ def why_nobody_leads(status: str, reported_at: float | None) -> str:
 
     reported_at: the time of its leader's last report; None if there is none.
     """
+    if status == "stopped":
+        return STOPPED
     silent = reported_at is not None and time.time() - reported_at > _SOON_S
-    if status != "stopped" and not (status == "running" and silent):
-        return ""
-    return (
-        "No aggregator leads this run. The last line of the aggregator's log names the reason. "
-        "Correct the cause, then start the aggregator again with the same command."
-    )
+    return VANISHED if status == "running" and silent else ""
 
 
 def why_it_waits(live: RunStatus) -> str:
@@ -115,10 +123,18 @@ def _why_silent(live: RunStatus) -> str:
     )
 
 
+def rejected_text(rejected: Mapping[str, int]) -> str:
+    """Returns the number of rejected messages, and how many of them are not of this run."""
+    leftovers = rejected.get(_LEFTOVER, 0)
+    more = f" ({leftovers} left over from another run)" if leftovers else ""
+    return f"{sum(rejected.values())} rejected{more}"
+
+
 def why_rejected(counted: int, rejected: Mapping[str, int]) -> str:
     """If several updates were rejected, and more than were counted, returns the most common
-    reason; otherwise "".
+    reason; otherwise "". Messages of other runs say nothing about this run.
     """
+    rejected = {reason: times for reason, times in rejected.items() if reason != _LEFTOVER}
     total = sum(rejected.values())
     if total <= counted or total < _SEVERAL:
         return ""

@@ -308,7 +308,7 @@ class Run:
             ("updates", f"{now.counted:,}"),
             *([("failures", f"{now.failures:,}")] if now.failures else []),
             *([("failed clients", named)] if failed else []),
-            *readable(now.metrics),
+            *readable(now.metrics, now.experiment.experiment.best_by),
         ]
 
     @property

@@ -19,7 +19,7 @@ let pointer = null;
 // Draws the charts into this element, in rows of equal length. least: the smallest width of a card.
 function arrange(place, charts, least, height) {
   const whole = at('main').clientWidth, fitting = Math.max(1, Math.floor(whole / least));
-  const columns = Math.min(fitting, Math.max(2, Math.ceil(charts.length / Math.ceil(charts.length / fitting))));
+  const columns = Math.ceil(charts.length / Math.ceil(charts.length / fitting)) || 1;
   const width = (whole + GAP) / columns - GAP - 2 * PADDING;
   place.style.gridTemplateColumns = `repeat(${columns}, 1fr)`;
   place.replaceChildren(...charts.map(draw => draw(width, height)));
@@ -180,8 +180,13 @@ const stalenessChart = bars => (width, height) => {
 };
 
 const bar = (kind, from, to, y, thick) =>
-  drawn('rect', {class: kind, x: from + 1, width: Math.max(1, to - from - 2), y: y - thick / 2, height: thick, rx: 2});
-const cross = (x, y) => drawn('path', {class: 'lost', d: `M${x - 3} ${y - 3}l6 6m0 -6l-6 6`});
+  drawn('rect', {class: `bar ${kind}`, x: from, width: Math.max(3, to - from), y: y - thick / 2, height: thick, rx: 2.5});
+
+function cross(x, y) {
+  const made = drawn('g', {class: 'lost'});
+  made.append(drawn('circle', {cx: x, cy: y, r: 6}), drawn('path', {d: `M${x - 3} ${y - 3}l6 6m0 -6l-6 6`}));
+  return made;
+}
 
 function explained(shape, text) {
   shape.append(drawn('title', {}, text));
@@ -195,8 +200,9 @@ const timelineChart = ({versions, clients, clients_more}, open, title, along) =>
   height -= 24;  // for the key
   const which = clients_more ? `${clients.length} of ${count(clients.length + clients_more)}, ` : '';
   const [made, svg] = figure(title, `${which}versions ${count(versions[0][VERSION])} to ${count(versions.at(-1)[VERSION])}`, width, height);
-  const names = clients.map(({name}) => name.length > 14 ? `…${name.slice(-13)}` : name);
-  const left = 12 + 7 * Math.max(...names.map(name => name.length));
+  const half = Math.floor(width / 50);
+  const names = clients.map(({name}) => name.length > 2 * half + 2 ? `${name.slice(0, half)}…${name.slice(-half)}` : name);
+  const left = 12 + 6.5 * Math.max(...names.map(name => name.length));
   const [first, last] = [versions[0], versions.at(-1)].map(one => one[along.place]);
   // The open buffer gets the room of an average version.
   const end = last + ((last - first) / (versions.length - 1) || 1);
@@ -205,26 +211,30 @@ const timelineChart = ({versions, clients, clients_more}, open, title, along) =>
   const x = version => xOf(madeAt.get(version) ?? (version < versions[0][VERSION] ? first : end));
   for (const [version] of versions)
     svg.append(drawn('line', {class: 'grid', x1: x(version), x2: x(version), y1: 0, y2: height - BOTTOM}));
-  const step = (height - BOTTOM) / clients.length, thick = Math.min(16, step * .62);
+  const step = (height - BOTTOM) / clients.length, thick = Math.min(18, step * .75);
   clients.forEach(({name, updates, lost}, row) => {
     const y = (row + .5) * step;
     svg.append(explained(drawn('text', {x: left - 8, y: y + 4, 'text-anchor': 'end'}, names[row]), name));
     for (const [, version] of open.filter(([client]) => client === name))
       svg.append(explained(bar('open', x(version), xOf(end), y, thick), `${name}: in flight since version ${version}`));
-    for (const [base, version, stale] of updates) svg.append(explained(
-      bar(staleLook(stale), x(base), x(version), y, thick), `${name}: from version ${base} into version ${version}`));
+    for (const [base, version, stale, took] of updates.toReversed()) {
+      const from = x(base), to = x(version);
+      const answered = took === null || along.place !== TIME ? to : Math.min(to, from + xOf(took) - xOf(0));
+      if (answered < to) svg.append(bar('waits', answered, to, y, 2));
+      svg.append(explained(bar(staleLook(stale), from, answered, y, thick), `${name}: from version ${base} into version ${version}`));
+    }
     for (const [version, how] of lost)
       svg.append(explained(cross((x(version) + x(version + 1)) / 2, y), `${name}: ${how} after version ${version}`));
   });
-  made.append(timelineKey(open.length > 0));
+  made.append(timelineKey(svg));
   return made;
 };
 
-function timelineKey(withOpen) {
+function timelineKey(svg) {
   const key = element('ul', '', 'legend key');
-  const kinds = [['fresh', 'staleness 0'], ['stale', `1 to ${VERY_STALE - 1}`], ['very-stale', `${VERY_STALE} or more`],
-    ...withOpen ? [['open', 'in flight']] : []];
-  key.append(...kinds.map(([kind, label]) => legendEntry(bar(kind, -1, 15, 5, 8), 14, label)),
+  const rare = [['open', 'in flight', 8], ['waits', 'waits', 2]].filter(([kind]) => svg.querySelector(`.${kind}`));
+  const kinds = [['fresh', 'staleness 0'], ['stale', `1 to ${VERY_STALE - 1}`], ['very-stale', `${VERY_STALE} or more`], ...rare];
+  key.append(...kinds.map(([kind, label, thick = 10]) => legendEntry(bar(kind, 0, 14, 5, thick), 14, label)),
     legendEntry(cross(7, 5), 14, 'dropout or failure'));
   return key;
 }

@@ -147,15 +147,18 @@ function metricTile(curves) {
 
 function tiles(run) {
   const rejected = run.rejected.reduce((sum, [, times]) => sum + times, run.rejected_more);
+  const leftovers = new Map(run.rejected).get('unknown_run') ?? 0;
   const goes = run.status === 'running' && (run.live ? beats(run) : !silence(run));
   const pace = run.pace_s === null || run.virtual ? '' : `${span(run.pace_s)} a version`;
   at('tiles').replaceChildren(
     versionTile(run), metricTile(run.curves),
     tile(run.virtual ? 'virtual time' : 'time', span(goes && run.live ? run.live.elapsed_s : run.elapsed_s),
-      goes && run.left_s ? `up to ${span(Math.ceil(run.left_s))} left` : pace),
+      goes && run.left_s ? `about ${span(Math.ceil(run.left_s))} left` : pace),
     tile('updates counted', count(run.counted), run.counted ? `mean staleness ${short(run.mean_staleness)}` : ''),
-    tile('dropouts', count(run.dropouts), `and ${several(run.failures, 'failure')}`),
-    tile('rejected', count(rejected), `and ${several(run.duplicates, 'duplicate')}`, rejected ? 'warn' : ''));
+    run.failures > run.dropouts ? tile('failures', count(run.failures), `and ${several(run.dropouts, 'dropout')}`, 'warn')
+      : tile('dropouts', count(run.dropouts), `and ${several(run.failures, 'failure')}`),
+    tile('rejected', count(rejected), leftovers ? `${count(leftovers)} of another run` : `and ${several(run.duplicates, 'duplicate')}`,
+      rejected > leftovers ? 'warn' : ''));
 }
 
 function meters(run) {
@@ -358,7 +361,7 @@ function show() {
   sites(run);
   table(at('rejected'), [
     ['reason', row => row[0]], ['times', row => row[1], true],
-  ], [...run.rejected.map(([why, times]) => [`rejected: ${why}`, count(times)]),
+  ], [...run.rejected.map(([why, times]) => [`${why}: ${run.meanings[why] ?? 'rejected'}`, count(times)]),
       ...run.failed.map(([client, worker, why, when]) => [`client ${client} failed on ${worker}: ${why}`, ago(when)])],
   '', run.rejected_more);
 }

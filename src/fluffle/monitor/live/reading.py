@@ -29,6 +29,7 @@ from fluffle.monitor.standstill import why_it_waits
 from fluffle.schemas import UserError
 from fluffle.schemas.criterion import Criterion
 from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.reasons import REASONS as MEANINGS
 from fluffle.schemas.run_status import MAX_BYTES, RunStatus, glimpse_of
 from fluffle.schemas.spread import CLIENT
 
@@ -157,7 +158,7 @@ class RunReading:
         reasons = [*now.rejected.items()]  # the most frequent come first
         settings = now.experiment
         left = max(0, settings.experiment.versions - now.version)
-        timeline = timeline_of(ledger)
+        timeline = timeline_of(ledger, now)
         for client in timeline["clients"]:
             client["name"] = _cut(client["name"])
         found = {
@@ -177,6 +178,7 @@ class RunReading:
             "trigger": settings.aggregation.trigger,
             "quorum": settings.quorum,
             "rejected": [[_cut(why, _TEXT), times] for why, times in reasons[:REASONS]],
+            "meanings": {why: MEANINGS[why] for why, _ in reasons[:REASONS] if why in MEANINGS},
             "rejected_more": sum(times for _, times in reasons[REASONS:]),
             "staleness": _bars(now.by_staleness),
             "mean_staleness": _mean(now.by_staleness),

@@ -17,19 +17,23 @@ _OF_CLIENT = 40
 _RECORDS = 2000
 
 
-def timeline_of(ledger: LedgerReader) -> dict[str, Any]:
+def timeline_of(ledger: LedgerReader, now: view.Facts) -> dict[str, Any]:
     """Returns the newest ``versions``, each with its time in seconds into the run, and ``clients``.
 
-    A client has ``updates`` of (base version, version, staleness), and ``lost`` turns of (newest
-    version at that time, "dropout" or "failure"). ``clients_more`` other clients were active too.
+    A client has ``updates`` of (base version, version, staleness, seconds until its answer or
+    None), and ``lost`` turns of (newest version at that time, "dropout" or "failure").
+    ``clients_more`` other clients were active too.
     """
     versions = view.newest_versions(ledger, VERSIONS + 1)
     if not versions:
         return {"versions": [], "clients": [], "clients_more": 0}
     first = versions[0].version
     updates = defaultdict(list)
-    for client, base, version, staleness in view.updates_after(ledger, first, _RECORDS):
-        updates[client].append([base, version, staleness])
+    # Only in simulated cohorts does the ledger tell when a turn began and was answered.
+    is_timed = now.virtual and now.experiment.participation.mode == "cohort"
+    for client, base, version, staleness, slot_s in view.updates_after(ledger, first, _RECORDS):
+        took_s = slot_s if is_timed and base >= first else None
+        updates[client].append([base, version, staleness, took_s])
     lost = defaultdict(list)
     made_at = [one.made_at for one in versions]
     failures = [(client, at) for client, _, _, at in view.newest_failures(ledger, _RECORDS)]

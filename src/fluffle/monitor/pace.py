@@ -1,0 +1,53 @@
+"""How fast a run makes versions, for ``updates/s`` and ``time left``."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import NamedTuple
+
+#: The pace is measured over at least so many seconds, and at least so many versions.
+_SECONDS = 15.0
+_VERSIONS = 5
+
+
+class _Mark(NamedTuple):
+    at: float
+    version: int
+    updates: int
+
+
+class Rates(NamedTuple):
+    """The counted updates per second, and the seconds until the last version."""
+
+    updates_per_s: float
+    left_s: float
+
+
+class Pace:
+    """Measures from version to version, because a version may take a moment or hours."""
+
+    def __init__(self) -> None:
+        self._marks: deque[_Mark] = deque()
+
+    def see(self, now: float, version: int, updates: int) -> None:
+        """Note the newest version, and the number of updates in all versions."""
+        marks = self._marks
+        if version < 0 or (marks and marks[-1].version == version):
+            return
+        marks.append(_Mark(now, version, updates))
+        while len(marks) > _VERSIONS + 1 and now - marks[1].at >= _SECONDS:
+            marks.popleft()
+
+    def rates(self, now: float, last_version: int) -> Rates | None:
+        """Returns the rates; None until versions were seen for a second."""
+        if not self._marks or self._marks[-1].at - self._marks[0].at < 1:
+            return None
+        first = self._marks[0]
+        newest = self._marks[-1]
+        versions = newest.version - first.version
+        usual_s = (newest.at - first.at) / versions
+        waited_s = min(now - newest.at, usual_s)
+        # If the next version is overdue, the extra time slows the pace.
+        passed_s = now - first.at - waited_s
+        left_s = passed_s / versions * (last_version - newest.version) - waited_s
+        return Rates((newest.updates - first.updates) / passed_s, max(0.0, left_s))
