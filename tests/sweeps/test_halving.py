@@ -192,6 +192,7 @@ def test_rungs_go_up_to_the_experiments_own_limit(
             {"grid": {"experiment.versions": [8, 9]}, "versions": 7},
             "needs the same experiment.versions for all settings",
         ),
+        ({"grid": {"experiment.best_by": ["accuracy", "loss"]}}, "experiment.best_by differs"),
         ({"validation": 0}, "task.validation = 0 holds out no examples"),
         ({"every_updates": 0}, "compares evaluations"),
         (

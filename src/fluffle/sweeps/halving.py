@@ -31,6 +31,7 @@ from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.scores import score_of
 from fluffle.base.durable import replace_file
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.criterion import Criterion
 from fluffle.schemas.messages import VALIDATION
 from fluffle.sweeps.cell import Cell
 from fluffle.sweeps.standings import DONE, status_of
@@ -122,6 +123,7 @@ class Halving:
         limits = {self.full(cell.resolved.experiment) for cell in cells}
         if len(limits) > 1:
             raise UserError(f"Halving needs the same {key} for all settings.")
+        check_one_metric(cells)
         (full,) = limits
         if full is None:
             raise UserError(
@@ -301,6 +303,16 @@ class Ladder:
     def _write(self, scores: Mapping[str, Scores]) -> None:
         text = json.dumps(scores, indent=1) + "\n"
         replace_file(self._folder / SCORES, text, durable=False)
+
+
+def check_one_metric(cells: Sequence[Cell]) -> None:
+    """Raises: UserError if the scores of these runs would be values of different metrics."""
+    metrics = {cell.resolved.experiment.experiment.best_by or "accuracy" for cell in cells}
+    if len({Criterion.of(metric) for metric in metrics}) > 1:
+        raise UserError(
+            "Halving ranks all settings by one metric, but their experiment.best_by differs. "
+            "Set this key to the same metric for all settings."
+        )
 
 
 def score(folder: Path) -> float | None:

@@ -28,7 +28,7 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.stored import BEGUN, began_earlier
 from fluffle.schemas.tables.data import VALIDATION
 from fluffle.sweeps.cell import Cell, Settings, label_of
-from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting
+from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting, check_one_metric
 from fluffle.sweeps.standings import has_failed
 
 _log = logging.getLogger(__name__)
@@ -179,6 +179,7 @@ def save_plan(plan: SweepPlan, folder: Path, accept_changes: bool = False) -> Sw
             )
     if plan.halving is not None:
         _check_seeds([*runs.values()], folder)
+        check_one_metric([*runs.values()])
     halving = {} if plan.halving is None else {"halving": asdict(plan.halving)}
     entries = [_entry(cell) for cell in runs.values()]
     begun = {} if plan.is_earlier else BEGUN
