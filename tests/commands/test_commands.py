@@ -123,6 +123,15 @@ def test_help_shows_every_word_that_was_written(monkeypatch: pytest.MonkeyPatch)
         assert not re.search(r"\\|\[/", CliRunner().invoke(app, [name, "--help"]).output), name
 
 
+def test_help_gives_every_command_one_line_in_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("typer.rich_utils.MAX_WIDTH", 80)
+    monkeypatch.setenv("COLUMNS", "80")
+    shown = CliRunner().invoke(app, ["--help"]).output
+    rows = re.findall(r"^│ (\w*)", shown.partition("To begin")[2], re.MULTILINE)
+    assert sorted(rows) == sorted(typer.main.get_command(app).commands)
+    assert "─ Commands ─" not in shown
+
+
 def test_ctrl_c_while_modules_are_imported_leaves_no_traceback(tmp_path: Path) -> None:
     # Given a command whose import takes long
     (tmp_path / "numpy.py").write_text(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from importlib.metadata import version
 from typing import Annotated
 
@@ -77,32 +78,50 @@ def fluffle(
     os.environ.update({"FLUFFLE_LOG_LEVEL": level, logs.FORMAT: log_format})
 
 
-for command in (
-    run,
-    sweep,
-    flower,
-    init,
-    keys,
-    aggregator,
-    worker,
-    evaluator,
-    helper,
-    verify,
-    show,
-    status,
-    statistics,
-    watch,
-    report,
-    results,
-    baselines,
-    export,
-    backup,
-    rollback,
-    doctor,
-):
-    app.command(cls=options.Command)(command)
-app.add_typer(data.app, name="data")
-app.add_typer(broker.app, name="broker")
-app.add_typer(site.app, name="site")
-app.add_typer(study.app, name="study")
-app.add_typer(audit.app, name="audit")
+#: The commands by who needs them, each with its line in ``fluffle --help``. A line of up to 63
+#: characters fits a terminal with 80 columns.
+_GROUPS: dict[str, dict[Callable[..., None] | typer.Typer, str]] = {
+    "To begin": {
+        init: "Write the files of a first project.",
+        run: "Run an experiment on this machine, or resume it.",
+        watch: "Show runs live in a browser.",
+        keys: "Explain the keys of an experiment file.",
+        doctor: "Check what this machine has and lacks.",
+    },
+    "For researchers": {
+        sweep: "Run an experiment with many settings and seeds.",
+        baselines: "Train on pooled data and on each client alone, to compare.",
+        flower: "Run a Flower app without changes to its code.",
+        data.app: "Fetch and inspect data sets.",
+    },
+    "For results": {
+        show: "Show a run's result, settings and software versions.",
+        report: "Write a page with figures about one run or several.",
+        results: "Write a table with a row for each run.",
+        export: "Write a run's model or metrics to a file.",
+        verify: "Check that a run's record is complete and consistent.",
+    },
+    "For operators of a federation": {
+        broker.app: "Prepare a RabbitMQ server.",
+        aggregator: "Lead a run: combine updates into versions of the model.",
+        worker: "Train the clients of a run.",
+        evaluator: "Measure versions of the model on held-out examples.",
+        helper: "Unmask sums of updates for secure aggregation.",
+        status: "Show how far a run is, and what it waits for.",
+        backup: "Copy a run, even while its aggregator works.",
+        rollback: "Start again from an older version.",
+    },
+    "For sites, and organisers of studies": {
+        site.app: "Run a site, or invite one.",
+        study.app: "Propose a study to sites, and see who has approved.",
+        statistics: "Ask sites for statistics of their training examples.",
+        audit.app: "Look at the audit log of a site.",
+    },
+}
+
+for group, commands in _GROUPS.items():
+    for command, line in commands.items():
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, short_help=line, rich_help_panel=group)
+        else:
+            app.command(cls=options.Command, short_help=line, rich_help_panel=group)(command)

@@ -12,7 +12,7 @@ import typer
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
 
-app = typer.Typer(help="Look at the audit log of a site.", no_args_is_help=True)
+app = typer.Typer(name="audit", help="Look at the audit log of a site.", no_args_is_help=True)
 
 LogFile = Annotated[Path, typer.Argument(help="The site's audit.jsonl.")]
 _COLUMNS = (

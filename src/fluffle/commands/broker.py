@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from fluffle.broker.admin.permissions import Rights
     from fluffle.broker.topology import Topology
 
-app = typer.Typer(help="Prepare a RabbitMQ server.", no_args_is_help=True)
+app = typer.Typer(name="broker", help="Prepare a RabbitMQ server.", no_args_is_help=True)
 
 _ROLES = ("aggregator", "evaluator", "worker", "helper", "onlooker", "admin")
 #: A shell function (virtual host, column, right) that prints a right together with the one in

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from fluffle.results.heatmap import Shares
 
-app = typer.Typer(help="Data sets.", no_args_is_help=True)
+app = typer.Typer(name="data", help="Data sets.", no_args_is_help=True)
 
 #: The data set that is generated instead of fetched.
 _SYNTHETIC = "synthetic"

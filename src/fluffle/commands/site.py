@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-app = typer.Typer(help="Run a site, or invite one.", no_args_is_help=True)
+app = typer.Typer(name="site", help="Run a site, or invite one.", no_args_is_help=True)
 
 Folder = Annotated[Path, typer.Argument(help="The site's folder.")]
 #: How long `fluffle site leave` waits for the site to stop, in seconds.

@@ -12,7 +12,9 @@ import typer
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
 
-app = typer.Typer(help="Propose a study to sites, and see who has approved.", no_args_is_help=True)
+app = typer.Typer(
+    name="study", help="Propose a study to sites, and see who has approved.", no_args_is_help=True
+)
 
 
 @app.command(cls=options.Command)
