@@ -43,7 +43,11 @@ validation:
   links: { not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn }
 
 nav:
-  - Quick start: index.md
+  - Home: index.md
+  - Tutorial:
+      - tutorial/1-first-model.md
+      - tutorial/2-slow-clients.md
+      - tutorial/3-own-method.md
   - Learn:
       - Concepts: concepts.md
       - Simulate: simulate.md
@@ -87,7 +91,8 @@ nav:
       - Every command: reference/commands.md
       - Every public name: reference/python.md
   - 中文:
-      - 快速上手: zh/index.md
+      - 首页: zh/index.md
+      - 教程第一步: zh/tutorial/1-first-model.md
       - 模拟: zh/simulate.md
       - 在 Python 里: zh/python.md
       - 参数扫描: zh/sweeps.md

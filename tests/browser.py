@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import re
@@ -51,6 +52,10 @@ class Browser:
     def command(self, name: str, **parameters: Any) -> None:
         """One of the browser's own, as Emulation.setEmulatedMedia."""
         self._call(f"{self._session}/goog/cdp/execute", {"cmd": name, "params": parameters})
+
+    def screenshot(self) -> bytes:
+        """What the window shows, as PNG."""
+        return base64.b64decode(self._call(f"{self._session}/screenshot", None, "GET"))
 
     def close(self) -> None:
         self._call(self._session, None, "DELETE")

@@ -21,9 +21,11 @@ MADE = {
 }
 
 
+_CHINESE = ROOT / "docs/zh"
 #: Chinese pages and their originals. test_translation.py compares them.
 TRANSLATED = {"README.zh-CN.md": "README.md"} | {
-    f"docs/zh/{path.name}": f"docs/{path.name}" for path in sorted((ROOT / "docs/zh").glob("*.md"))
+    f"docs/zh/{name}": f"docs/{name}"
+    for name in sorted(path.relative_to(_CHINESE).as_posix() for path in _CHINESE.rglob("*.md"))
 }
 
 

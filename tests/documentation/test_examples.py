@@ -22,7 +22,12 @@ from fluffle.schemas import Experiment
 from tests.docs import ROOT, blocks, pages, reference
 
 EXAMPLES = [(page, *block) for page in pages() for block in blocks(page)]
-SHELL = [(page, code) for page, language, code in EXAMPLES if language == "sh"]
+#: Without the tutorial, whose tests type its commands in their order (tests/tutorial.py).
+SHELL = [
+    (page, code)
+    for page, language, code in EXAMPLES
+    if language == "sh" and "tutorial/" not in page
+]
 
 INIT, PAGES = "tests/integration/test_init.py", "tests/integration/test_pages.py"
 SITES = "tests/integration/test_sites_page.py"
@@ -31,8 +36,6 @@ SECURITY = "tests/integration/test_security_doc.py"
 RUN = {
     ("docs/data.md", "fluffle data list"): PAGES,
     ("docs/extending.md", "fluffle run"): "tests/integration/test_extending_page.py",
-    ("docs/index.md", "fluffle run experiments/mnist.toml --set experiment"): PAGES,
-    ("docs/index.md", "fluffle run experiments/mnist.toml --set participation"): PAGES,
     ("docs/own-method.md", "fluffle run"): "tests/methods/page.py",
     ("docs/own-task.md", "fluffle init first"): INIT,
     ("docs/rabbitmq.md", "fluffle aggregator experiments/mnist.toml"): PAGES,
@@ -56,13 +59,9 @@ CERTIFICATE = "tests/integration/test_site_certificate.py"
 #: Why a block is not run as it stands.
 NOT_RUN = {
     ("README.md", "make run"): "every run of the tests begins with `make test`",
-    ("README.md", "docker compose"): COMPOSE,
     ("docs/baselines.md", "fluffle baselines"): "tests/runner/test_baselines.py",
     ("docs/checkpoints.md", ""): "tests/simulation/test_resuming.py, on a task that takes no time",
     ("docs/clusters.md", ""): "needs cards or machines; tests/sweeps/test_venues.py does the like",
-    ("docs/index.md", "make run"): "every run of the tests begins with `make test`",
-    ("docs/index.md", "export PATH"): "changes the shell that one is in",
-    ("docs/index.md", "fluffle init my-project"): INIT,
     ("docs/kubernetes.md", "fluffle broker definitions"): "needs a cluster",
     ("docs/kubernetes.md", "kubectl"): "needs a cluster; tests/deploy builds the manifests",
     ("docs/monitoring.md", "docker compose"): COMPOSE,

@@ -58,15 +58,14 @@ def test_from_a_first_run_to_its_report_its_check_and_its_model(
     sh: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given somebody who wants version 60, as docs/results.md, and may replay
-    first = example("docs/index.md", "--out runs/first")
     monkeypatch.setenv("FLUFFLE_AGGREGATION__KEEP_UPDATES", "true")
     # When they type what the pages say
-    said = sh(first.replace("experiment.versions=20", "experiment.versions=60"))
+    sh("fluffle run experiments/mnist.toml --set experiment.versions=60 --out runs/first")
+    sh("fluffle report runs/first")
     # Then it is all there
-    assert "(finished): 60 versions" in said
     assert Path("runs/first/report/report.html").is_file()
     plain, replayed, _ = example("docs/results.md", "--replay").splitlines()
-    sh(plain)
+    assert "(finished): 60 versions" in sh(plain)
     assert "replayed" in sh(replayed)
     sh(example("docs/results.md", "--format npz"))
     sh(example("docs/results.md", "--format csv"))
@@ -74,12 +73,6 @@ def test_from_a_first_run_to_its_report_its_check_and_its_model(
         assert (Path("runs/first") / name).stat().st_size > 1000
     assert Path("served/saved_model.pb").is_file()
     sh(f"{sys.executable} - <<'END'\n{example('docs/results.md', 'load_model')}END")
-
-
-def test_settings_by_the_command_line(sh: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("FLUFFLE_EXPERIMENT__VERSIONS", "4")
-    said = sh(example("docs/index.md", "participation.concurrency=5"))
-    assert "8 counted" in said
 
 
 @pytest.mark.nightly
