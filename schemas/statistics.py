@@ -46,6 +46,8 @@ class EncodedColumn(Strict):
     to_learn: list[Argument] = Field(default_factory=list, max_length=4)
     #: The number of examples of each category. If the number is withheld, so is the name.
     categories: dict[_Label, ExampleCount] = Field(default_factory=dict, max_length=MAX_CATEGORIES)
+    #: How many inputs the column has by the task's code alone.
+    given_inputs: int = Field(ge=0, le=MAX_CATEGORIES + 1)
 
 
 class Column(Strict):

@@ -3,27 +3,22 @@
 from functools import cached_property
 
 import numpy as np
+from patients import CLASSES, INPUTS, read_patients
 
-from fluffle import ArrayTask, read_csv
-
-#: The usual value and spread of each column, in the agreed units.
-SCALES = {"age": (65, 12), "creatinine": (1.1, 0.25), "bmi": (27, 4), "glucose": (110, 20)}
+from fluffle import ArrayTask
 
 
 class Logistic(ArrayTask):
     target: str  # the column to predict
-
-    def read(self, file):
-        path = self.data_dir / file
-        return read_csv(path, target=self.target, features=[*SCALES], classes=["0", "1"]).examples
+    classes = CLASSES
 
     @cached_property
     def patients(self):
-        return self.read("train.csv")
+        return read_patients(self.data_dir / "train.csv", self.target).examples
 
     @cached_property
     def held_out(self):
-        return self.read("held-out.csv")
+        return read_patients(self.data_dir / "held-out.csv", self.target).examples
 
     def dataset(self):
         return self.patients
@@ -32,29 +27,39 @@ class Logistic(ArrayTask):
         return self.held_out
 
     def weights(self):
-        return {"w": np.zeros(len(SCALES) + 1, np.float32)}
+        return {"w": np.zeros(INPUTS, np.float32), "b": np.zeros(1, np.float32)}
 
     def train(self, weights, client, rng, state):
         x, y = self.patients
-        w = weights["w"]
         for _ in range(self.training.epochs):
-            errors = risks(w, x) - y
-            w = w - self.training.learning_rate * inputs(x).T @ errors / len(y)
-        return {"w": w.astype(np.float32)}, len(y), scores(w, x, y), None
+            errors = risks(log_odds(weights, x)) - y
+            weights["w"] -= self.training.learning_rate * x.T @ errors / len(y)
+            weights["b"] -= self.training.learning_rate * errors.mean()
+        return weights, len(y), {"loss": loss(log_odds(weights, x), y)}, None
 
-    def evaluate(self, weights):
-        return scores(weights["w"], *self.held_out)
+    def test_scores(self, weights):  # for the AUC of all hospitals' patients
+        return log_odds(weights, self.held_out.x)
 
-
-def inputs(x):
-    means, spreads = np.transpose([*SCALES.values()])
-    return np.column_stack([(x - means) / spreads, np.ones(len(x))])
-
-
-def risks(w, x):
-    return 1 / (1 + np.exp(-np.clip(inputs(x) @ w, -20, 20)))
+    def evaluate(self, weights, test_indices=slice(None)):  # the indices give the report's interval
+        scores = self.test_scores(weights)[test_indices]
+        y = self.held_out.y[test_indices]
+        return {"loss": loss(scores, y), "auc": auc(scores, y)}
 
 
-def scores(w, x, y):
-    of_truth = np.where(y == 1, risks(w, x), 1 - risks(w, x))
-    return {"loss": float(-np.log(of_truth).mean()), "accuracy": float((of_truth > 0.5).mean())}
+def log_odds(weights, x):
+    return x @ weights["w"] + weights["b"]
+
+
+def risks(scores):
+    return np.exp(-np.logaddexp(0, -scores))
+
+
+def loss(scores, y):
+    return np.mean(np.logaddexp(0, scores) - y * scores)
+
+
+def auc(scores, y):
+    """Returns how often a patient with the outcome has a higher score than one without it."""
+    without = np.sort(scores[y == 0])
+    below = [np.searchsorted(without, scores[y == 1], side) for side in ("left", "right")]
+    return np.mean(below) / len(without)

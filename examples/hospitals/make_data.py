@@ -1,33 +1,54 @@
 """Invents the patients of three hospitals for docs/studies.md: python make_data.py FOLDER
 
-The hospital "west" has creatinine in µmol/l, and the others in mg/dl. West's corrected export is in
-the folder "west-corrected".
+About one patient in ten is readmitted. The hospital "west" is small, and has creatinine in µmol/l
+instead of mg/dl. West's corrected export is in the folder "west-corrected".
 """
 
+import csv
 import sys
 from pathlib import Path
 
 import numpy as np
 
-HEAD = "age,creatinine,bmi,glucose,readmitted,diabetes"
 UMOL_PER_MG = 88.4
-#: For each folder: the seed of its patients, and the factor of its creatinine.
-EXPORTS = {"north": (1, 1), "south": (2, 1), "west": (3, UMOL_PER_MG), "west-corrected": (3, 1)}
+HELD_OUT = 600
+#: For each folder: the seed of its patients, their number, and the factor of its creatinine.
+EXPORTS = {
+    "north": (1, 900, 1),
+    "south": (2, 600, 1),
+    "west": (3, 80, UMOL_PER_MG),
+    "west-corrected": (3, 80, 1),
+}
 
 
 def patients(rng, count, factor):
-    scores = rng.normal(size=(count, 4))
-    values = scores * [12, 0.25, 4, 20] + [65, 1.1, 27, 110]
-    values[:, 1] *= factor
-    readmitted = scores @ [1, 2, 0, 0] + rng.normal(0, 0.5, count) > 0
-    diabetes = scores @ [0, 0, 1, 2] + rng.normal(0, 0.5, count) > 0
-    return np.column_stack([values, readmitted, diabetes])
+    """Returns the columns of a table."""
+
+    def outcome(log_odds):
+        return np.where(log_odds + rng.logistic(size=count) > 0, "yes", "no")
+
+    def with_gaps(values, share):
+        return np.where(rng.random(count) < share, "", values.round(1).astype(str))
+
+    age, creatinine, bmi, glucose = rng.normal(size=(4, count))
+    smoker = rng.choice(["never", "former", "current"], count, p=[0.5, 0.3, 0.2])
+    return {
+        "age": np.round(65 + 12 * age).astype(int),
+        "sex": rng.choice(["f", "m"], count),
+        "smoker": smoker,
+        "creatinine": np.round(factor * (1.1 + 0.25 * creatinine), 2),
+        "bmi": with_gaps(27 + 4 * bmi, 0.15),
+        "glucose": with_gaps(110 + 20 * glucose, 0.25),
+        "readmitted": outcome(0.7 * age + creatinine + (smoker == "current") - 3),
+        "diabetes": outcome(0.7 * bmi + 1.5 * glucose - 2.5),
+    }
 
 
-for name, (seed, factor) in EXPORTS.items():
+for name, (seed, count, factor) in EXPORTS.items():
     folder = Path(sys.argv[1], name)
     folder.mkdir(parents=True, exist_ok=True)
     rng = np.random.default_rng(seed)
-    for file, count in (("train.csv", 400), ("held-out.csv", 200)):
-        rows = patients(rng, count, factor)
-        np.savetxt(folder / file, rows, fmt="%.4g", delimiter=",", header=HEAD, comments="")
+    for file, rows in (("train.csv", count), ("held-out.csv", HELD_OUT)):
+        table = patients(rng, rows, factor)
+        with (folder / file).open("w", newline="") as out:
+            csv.writer(out).writerows([table, *zip(*table.values())])

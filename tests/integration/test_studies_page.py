@@ -16,8 +16,10 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import numpy as np
+import pandas as pd
 import pytest
 
+import fluffle as fl
 from fluffle.aggregator.ledger.view import opened
 from fluffle.broker.admin.node import free_tcp_ports
 from fluffle.worker.site import audit
@@ -76,7 +78,8 @@ class Reader:
         return command.output
 
     def proposes(self, experiment: str) -> None:
-        self.study = self.types(f"propose examples/hospitals/{experiment}").split()[-1]
+        # In a process of its own, because a process reads a task's files only once.
+        self.study = self.waits_for(f"propose examples/hospitals/{experiment}").split()[-1]
         for site in HOSPITALS:
             self._sees_proposal(site)
 
@@ -111,18 +114,50 @@ def kept_model(site: str, run: str) -> Path:
     return Path(site, "models", status(run)["run_id"])
 
 
-def accuracy_at(site: str, run: str, data: str, target: int) -> float:
-    """The accuracy of the model that a site has stored, computed without Fluffle. The site's report
-    must say the same.
+def held_out(data: str, target: str, folder: Path) -> tuple[np.ndarray, np.ndarray]:
+    """The inputs and outcomes of a hospital's held-out patients, with the encoding in a site's
+    folder of a model, computed without Fluffle.
     """
+    rows = pd.read_csv(f"data/{data}/held-out.csv")
+    inputs = []
+    for column in json.loads((folder / "model.encoding.json").read_text())["columns"]:
+        cells = rows[column["name"]]
+        inputs += [cells == category for category in column.get("categories", ())]
+        if "standardize" in column:
+            mean, deviation = column["standardize"]
+            inputs.append((cells.fillna(column["fill"]) - mean) / deviation)
+        if column.get("mark_missing"):
+            inputs.append(cells.isna())
+    return np.column_stack(inputs).astype(float), (rows[target] == "yes").to_numpy()
+
+
+def auc_of(w: np.ndarray, x: np.ndarray, y: np.ndarray) -> float:
+    scores = x @ w
+    return float(np.mean(scores[y, None] > scores[~y]))
+
+
+def compared_at(site: str, run: str, data: str, target: str) -> dict[str, Any]:
+    """The AUCs in a site's comparison, whose federated one must be that of the stored model."""
     folder = kept_model(site, run)
-    wait_until((folder / "report.json").exists)
-    w = np.load(folder / "model.npz")["w"]
-    rows = np.loadtxt(f"data/{data}/held-out.csv", delimiter=",", skiprows=1)
-    scores = (rows[:, :4] - [65, 1.1, 27, 110]) / [12, 0.25, 4, 20] @ w[:4] + w[4]
-    accuracy = float(np.mean((scores > 0) == rows[:, target]))
-    assert f"{accuracy:.2%}" in (folder / "report.txt").read_text()
-    return accuracy
+    report = folder / "report.json"
+    wait_until(lambda: report.exists() and "compared_with_alone" in report.read_text())
+    aucs = json.loads(report.read_text())["compared_with_alone"]["metrics"]["auc"]
+    expected = auc_of(np.load(folder / "model.npz")["w"], *held_out(data, target, folder))
+    assert aucs["federated"] == pytest.approx(expected, abs=1e-3)
+    low, high = aucs["interval"]
+    assert low < aucs["federated"] - aucs["alone"] < high
+    return aucs
+
+
+def shows(output: str, containing: str) -> bool:
+    """Whether the output has a block of the page. The sites' noise changes its numbers, the widths
+    of its columns, a verdict at the edge, and which of the two large sites is the typical one.
+    """
+    block = " ".join(example(PAGE, containing).strip("…\n ").split())
+    texts = map(re.escape, re.split(r"[-+]?\d+(?:\.\d+)?", block))
+    pattern = "[-+0-9.e]+".join(texts).replace("north", "(north|south)")
+    pattern = pattern.replace(re.escape("no clear difference"), "[a-z ]+")
+    return bool(re.search(pattern, " ".join(output.split())))
 
 
 def without_hashes(text: str) -> str:
@@ -155,26 +190,46 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     reader.proposes("readmit")
     for site in HOSPITALS:
         assert "class Logistic(ArrayTask):" in reader.types("site studies north HASH", site)
-        reader.types("--html", site)
         reader.types("site approve north", site)
-    statistics = reader.waits_for("fluffle statistics")
-    with_noise = re.sub(r"\d+(\\\.\d+)?", "[0-9.]+", re.escape(example(PAGE, "creatinine")))
-    # The noise decides which of the two other sites is the typical one.
-    assert re.search(with_noise.replace("north", "(north|south)"), statistics)
+    assert shows(reader.waits_for("readmit.toml --broker $BROKER"), "creatinine differs")
+
+    # When the organiser pastes the encoding of the other two, and all approve again
+    statistics = reader.waits_for("$BROKER --set 'participation")
+    assert shows(statistics, "mark_missing=")
+    task = Path("examples/hospitals/patients.py")
+    pasted = "".join(re.findall(r"^\w+=.*,\n", statistics, re.M))
+    task.write_text(re.sub(r"(?s)categories=.*standardize=True,\n", pasted, task.read_text()))
+    reader.proposes("readmit")
+    for site in HOSPITALS:
+        reader.types("site approve north", site)
+    reader.types("--html")
 
     # When the site with the wrong unit joins anyway, then its metrics give it away
-    reader.waits_for("participation.residents")
-    reader.waits_for("experiment.versions=20")
-    shown = " ".join(reader.types("fluffle status").split())
-    assert example(PAGE, "west: version").strip("…\n ") in shown
-    assert accuracy_at("west", "readmit", "west", target=4) < 0.6
+    reader.waits_for("runs/readmit --set 'participation")
+    reader.waits_for("experiment.versions=12")
+    assert shows(reader.types("fluffle status"), "west: version")
 
-    # When its data are corrected and the run is rolled back, then every site gets a good model
+    # When its data are corrected and the run is rolled back
     reader.types("site approve west")
     assert "begins with version 10 of runs/readmit" in reader.types("fluffle rollback")
     reader.waits_for("$BROKER --out runs/readmit-2")
-    for site, data in zip(HOSPITALS, ("north", "south", "west-corrected"), strict=True):
-        assert accuracy_at(site, "readmit-2", data, target=4) > 0.88
+
+    # Then every site has a good model, and the small one is better off than alone
+    folders = dict(zip(HOSPITALS, ("north", "south", "west-corrected"), strict=True))
+    aucs = {site: compared_at(site, "readmit-2", folders[site], "readmitted") for site in folders}
+    assert all(one["federated"] > 0.72 for one in aucs.values())
+    assert aucs["west"]["federated"] > aucs["west"]["alone"]
+    at_west = kept_model("west", "readmit-2")
+    assert shows((at_west / "report.txt").read_text(), "trained alone")
+    # And the best version has the highest AUC of all patients
+    reader.types("fluffle export")
+    w = np.load("readmit.npz")["trainable/w"]
+    parts = [held_out(data, "readmitted", at_west) for data in folders.values()]
+    exact = auc_of(w, *map(np.concatenate, zip(*parts, strict=True)))
+    run = fl.load("runs/readmit-2")
+    best = status("readmit-2")["best_version"]
+    np.testing.assert_array_equal(w, run.weights(best)["trainable/w"])
+    assert run.history.auc[best] == run.history.auc.max() == pytest.approx(exact, abs=0.01)
 
     # When a patient is removed, and two of three approve a second study with the same shapes
     table = Path("data/north/train.csv")
@@ -184,18 +239,18 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     for site in ("north", "south"):
         reader.types("site approve north", site)
     reader.types("site reject west")
-    polls = without_hashes(example(PAGE, "rejected: Our"))
-    wait_until(lambda: without_hashes(reader.types("study status")) == polls, *reader.services)
+    polls = without_hashes(example(PAGE, "rejected: Our")).removeprefix("…\n")
+    wait_until(lambda: polls in without_hashes(reader.types("study status")), *reader.services)
     reader.waits_for("--out runs/diabetes")
 
     # Then the two have a model that is good for the new task, made without that patient
     for site in ("north", "south"):
-        assert accuracy_at(site, "diabetes", site, target=5) > 0.88
-    assert (examples_of("north", "readmit-2"), examples_of("north", "diabetes")) == ({400}, {399})
+        assert compared_at(site, "diabetes", site, "diabetes")["federated"] > 0.72
+    assert (examples_of("north", "readmit-2"), examples_of("north", "diabetes")) == ({900}, {899})
     before, after = logged("north", "run")[-2:]
     assert (before["study"], after["study"]) == (first, reader.study)
     assert before["data_sha256"] != after["data_sha256"]
-    assert after["policy"].keys() == {"evaluation", "statistics"}
+    assert after["policy"].keys() == {"evaluation", "statistics", "alone"}
     # And the third has run none of its code
     assert not examples_of("west", "diabetes")
     assert not list(Path("west").rglob("diabetes.py"))

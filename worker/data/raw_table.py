@@ -35,6 +35,12 @@ class Rule(NamedTuple):
         column = self.column
         return column.categories is not None or column.fill is not None or "fill" in self.to_learn
 
+    @property
+    def given_inputs(self) -> int:
+        """The number of the column's inputs that do not depend on the training examples."""
+        has_no_list = "categories" in self.to_learn
+        return int(self.column.mark_missing) if has_no_list else len(self.column.inputs)
+
 
 @dataclass(frozen=True, eq=False)
 class RawTable:

@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.durable import make_folders, replace_file, sync
+from fluffle.base.durable import make_folders, replace_file, sync_file
 from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
@@ -105,8 +105,7 @@ class KeptModel:
             (self.folder / _REPORT).unlink(missing_ok=True)
             file = trying(task, lambda: self._write(task, state))
             for part in filter(Path.is_file, [file, *file.glob("**/*")]):
-                with part.open("rb") as written:
-                    sync(written.fileno())
+                sync_file(part)
             self._write_encoding(task)
             facts = self._facts(file, task, measured)
             lines = _lines(facts, measured.metrics)

@@ -28,6 +28,7 @@ file.
 
     [statistics]              # answer fluffle statistics
     may_leave = ["*"]         # names of columns, and "classes"
+    category_names = ["sex"]  # also name the frequent words of these columns. Default: of none
     min_count = 10
     noise = 2.0
 
@@ -145,7 +146,7 @@ class Leaving(Table):
 
     def allows(self, name: str) -> bool:
         """Returns whether the tensor or metric with this name may be sent."""
-        return any(fnmatch.fnmatchcase(name, one) for one in self.may_leave)
+        return _matches(name, self.may_leave)
 
 
 class SharedEvaluation(Leaving):
@@ -160,10 +161,16 @@ class SharedEvaluation(Leaving):
 class SharedStatistics(Leaving):
     """The columns whose statistics may be sent."""
 
+    #: The columns whose frequent words may be sent, although the task's code does not list them.
+    category_names: Annotated[tuple[str, ...], Field(strict=False)] = ()
     #: Numbers that would tell of fewer examples are withheld.
     min_count: PositiveInt = 10
     #: The noise of each number is as large as the effect of this many examples.
     noise: Annotated[NonNegative, Field(le=1000)] = 2.0
+
+    def allows_words(self, column: str) -> bool:
+        """Returns whether words from the cells of this column may be sent."""
+        return _matches(column, self.category_names)
 
 
 class Alone(Table):
@@ -396,6 +403,10 @@ class OpenPolicy(SitePolicy):
     def objection_to(self, plan: Plan) -> str:
         """Returns "", because this policy allows every plan."""
         return ""
+
+
+def _matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatch.fnmatchcase(name, one) for one in patterns)
 
 
 def _on_all_values(plan: Plan) -> Iterator[UpdateStep]:

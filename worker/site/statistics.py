@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.base.names import distinct_names
-from fluffle.schemas.encoding import MAX_CATEGORIES, Argument
+from fluffle.schemas.encoding import MAX_CATEGORIES
 from fluffle.schemas.fields import MAX_METRIC
 from fluffle.schemas.statistics import (
     MAX_CLASSES,
@@ -33,7 +33,7 @@ from fluffle.schemas.statistics import (
 from fluffle.worker.aliases import Nested
 from fluffle.worker.data.declared import columns_of, names_of
 from fluffle.worker.data.origins import origin_of
-from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.raw_table import Encoded, Rule
 from fluffle.worker.data.same_encoding import encoded_of
 from fluffle.worker.data.structure import (
     are_measured,
@@ -67,8 +67,8 @@ class _Values:
     is_target: bool
     #: Shape (examples, …).
     array: NDArray[np.generic]
-    #: For a column that a reader encodes: the arguments that lack their value.
-    to_learn: tuple[Argument, ...] | None = None
+    #: For a column that a reader encodes: what the task says about it.
+    rule: Rule | None = None
     #: The number of examples of each category. ``array`` then shows only which cells are empty.
     categories: Mapping[str, int] | None = None
 
@@ -212,7 +212,7 @@ def _raw_columns(encoded: Encoded) -> Iterator[_Values]:
     for rule, cells in zip(table.rules, table.values.T, strict=True):
         name = rule.column.name
         array = cells * 0 if name in counts else cells
-        yield _Values(labels[name], False, array, rule.to_learn, counts.get(name))
+        yield _Values(labels[name], False, array, rule, counts.get(name))
 
 
 def _label(name: str) -> str:
@@ -224,13 +224,18 @@ def _column(
 ) -> Column:
     """Returns what may be told about a column. The numbers are as in ``_described``."""
     column = Column(name=values.name, is_target=values.is_target)
-    categories = {}
     if allowed.allows(values.name):
         column = _described(values, examples, left_out, allowed.min_count, noise)
-        categories = dict(_frequent_categories(values, noise))
-    if values.to_learn is None:
+    if (rule := values.rule) is None:
         return column
-    encoded = EncodedColumn(to_learn=[*values.to_learn], categories=categories)
+    # The count of a category that the task lists is the mean of an input. Other names are cells.
+    may_be_named = "categories" not in rule.to_learn or allowed.allows_words(values.name)
+    categories = {}
+    if allowed.allows(values.name) and may_be_named:
+        categories = dict(_frequent_categories(values, noise))
+    encoded = EncodedColumn(
+        to_learn=[*rule.to_learn], categories=categories, given_inputs=rule.given_inputs
+    )
     return column.model_copy(update={"encoded": encoded})
 
 

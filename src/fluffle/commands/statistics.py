@@ -179,7 +179,7 @@ def _print_normalization(console: Console, pooled: Pooled) -> None:
 
 
 def _print_encoding(console: Console, pooled: Pooled) -> None:
-    from fluffle.sites.pooled_encoding import arguments_of
+    from fluffle.sites.pooled_encoding import arguments_of, count_of_inputs
 
     arguments = arguments_of(pooled)
     if not arguments:
@@ -194,6 +194,10 @@ def _print_encoding(console: Console, pooled: Pooled) -> None:
     if withheld:
         said = f"No site has told about {', '.join(withheld)}. Replace None by your own values."
         console.print(printable(said, 2000))
+    else:
+        console.print(f"The model then has {count_of_inputs(pooled):,} inputs.")
+    if None in arguments.get("categories", {}).values():
+        console.print("A site names categories only if its [statistics] has category_names.")
     if arguments.keys() & {"categories", "mark_missing"}:
         console.print("Categories and empty cells that are rare at every site are not listed.")
     if any(pooled.differences()):

@@ -41,6 +41,17 @@ def arguments_of(pooled: Pooled) -> dict[str, Any]:
     return arguments
 
 
+def count_of_inputs(pooled: Pooled) -> int:
+    """Returns how many inputs the model has with the values of ``arguments_of``."""
+    arguments = arguments_of(pooled)
+    categories = sum(len(names or ()) for names in arguments.get("categories", {}).values())
+    given = sum(
+        max((one.encoded.given_inputs for one in column.by_site.values() if one.encoded), default=1)
+        for column in pooled.inputs()
+    )
+    return given + categories + len(arguments.get("mark_missing", ()))
+
+
 def is_encoded(pooled: Pooled) -> bool:
     """Returns whether the columns are those of a table before its encoding."""
     return any(one.encoded for column in pooled.columns for one in column.by_site.values())

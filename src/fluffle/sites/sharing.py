@@ -38,6 +38,9 @@ def what_leaves(policy: SitePolicy) -> Iterator[str]:
     )
     if told := policy.statistics:
         yield f"statistics: counts, means and deviations of {_names(told, 'columns')}"
+        if told.category_names:
+            columns = _names(Leaving(may_leave=told.category_names), "columns")
+            yield f"  and the frequent words of {columns}"
         yield f"  with noise of {told.noise:g} examples; no count below {told.min_count}"
     else:
         yield "statistics: none"

@@ -39,8 +39,10 @@ def use(folder: Path, frame: pd.DataFrame, arguments: dict[str, Any]) -> None:
     registry.use(f"{folder / 'linear.py'}:Linear", folder)
 
 
-def told(folder: Path, frame: pd.DataFrame, **policy: Any) -> Statistics:
-    use(folder, frame, ALL)
+def told(
+    folder: Path, frame: pd.DataFrame, arguments: dict[str, Any] = ALL, **policy: Any
+) -> Statistics:
+    use(folder, frame, arguments)
     plan = Plan.of(RUN, "delta")
     request = StatisticsRequest(request_id="r", waits_until=time.time(), plan=plan, task={})
     gate = Gate(Scripted().port, SitePolicy.model_validate({"statistics": policy}))
@@ -75,14 +77,19 @@ def test_the_printed_arguments_encode_as_all_rows_together_do(
     south = patients(2, 200).query("pain != 10").assign(age=lambda rows: rows.age + 5)
     north.loc[:2, "sex"] = "rare"
     shouting = south.assign(sex=south.sex.str.upper())
-    answers = {"north": told(tmp_path, north, noise=0), "south": told(tmp_path, shouting, noise=0)}
+    answers = {
+        site: told(tmp_path, rows, noise=0, category_names=["*"])
+        for site, rows in {"north": north, "south": shouting}.items()
+    }
     assert b"rare" not in answers["north"].body()
     # When the organiser pastes what the command prints
     console = Console(record=True, markup=False, width=100)
     _print_columns(console, Pooled(answers))
     assert "pain=10" in console.export_text()
     _print_encoding(console, Pooled(answers))
-    lines = [line for line in console.export_text().splitlines() if line.endswith(",")]
+    printed = console.export_text()
+    assert f"The model then has {len(INPUTS)} inputs." in printed
+    lines = [line for line in printed.splitlines() if line.endswith(",")]
     arguments = eval(f"dict({''.join(lines)})")
     # Then a site trains, names its word, and stores the encoding of all rows
     said.clear()
@@ -103,11 +110,25 @@ def test_the_policy_withholds_categories_and_the_order_of_rows_does_not_matter(
     tmp_path: Path,
 ) -> None:
     frame = patients(1, 200)
-    answer = told(tmp_path, frame, may_leave=["age", "pain"])
-    assert answer == told(tmp_path, frame[::-1], may_leave=["age", "pain"])
+    policy = {"may_leave": ["age", "pain"], "category_names": ["*"]}
+    answer = told(tmp_path, frame, **policy)
+    assert answer == told(tmp_path, frame[::-1], **policy)
     arguments = arguments_of(Pooled({"north": answer}))
     assert arguments["categories"] == {"sex": None, "pain": ["1", "2", "10"]}
     assert arguments["fill"] == {"age": pytest.approx(frame.age.mean(), abs=2), "weight": None}
+
+
+def test_words_from_cells_leave_only_if_the_policy_says_so(tmp_path: Path) -> None:
+    def named(answer: Statistics) -> dict[str, list[str]]:
+        found = {one.name: [*one.encoded.categories] for one in answer.columns if one.encoded}
+        return {column: words for column, words in found.items() if words}
+
+    frame = patients(1, 400)
+    assert named(told(tmp_path, frame)) == {}
+    assert named(told(tmp_path, frame, category_names=["sex"])) == {"sex": ["f", "m"]}
+    # The task's own list tells nothing about the cells.
+    listed = ALL | {"categories": {"sex": ["f", "m"], "pain": [1, 2, 10]}}
+    assert named(told(tmp_path, frame, listed)) == {"sex": ["f", "m"], "pain": ["1", "2", "10"]}
 
 
 def test_an_answer_without_an_encoding_has_only_the_fields_of_earlier_releases() -> None:
