@@ -73,7 +73,7 @@ from fluffle.schemas.messages import MAX_STALENESS, FromWorker
 from fluffle.schemas.run_status import TRAINED_ON
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
 from fluffle.schemas.tensors import spec
-from fluffle.schemas.verdicts import verdict_headers
+from fluffle.schemas.verdicts import answered_header, verdict_headers
 
 _log = logging.getLogger(__name__)
 
@@ -482,6 +482,9 @@ class Leader:
         if sites := self._experiment.residents:
             run_id = model.run.run_id
             told = verdict_headers(run_id, newest_verdicts(self._ledger, run_id, sites))
+            newest = self.coordinator.admission.residents
+            answered = {site for site in sites if newest.get(site) == model.version}
+            told |= answered_header(sites, answered)
             envelope = replace(envelope, headers={**envelope.headers, **told})
         if model.asks_for_weights:
             _log.info(

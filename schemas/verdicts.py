@@ -2,15 +2,20 @@
 
 An entry such as ``north:v3.0=too_long`` has an update's id without the run, and either ``COUNTED``
 or a reason of ``fluffle.schemas.reasons``.
+
+A verdict comes only with the next version. Until then, the header ``ANSWERED`` names the sites
+whose update of this version the aggregator holds, so that they do not train for a further attempt.
 """
 
 from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 COUNTED = "counted"
+#: Its value has a "1" or a "0" for each of the plan's sites, of which there are at most 500.
+ANSWERED = "answered"
 #: The headers have room for about this many entries.
 MAX_VERDICTS = 200
 _NAMES = [f"verdicts.{number}" for number in range(10)]
@@ -23,6 +28,17 @@ def verdict_headers(run_id: str, verdicts: Mapping[str, str]) -> dict[str, int |
     entries = (f"{name.removeprefix(f'{run_id}:')}={one}" for name, one in verdicts.items())
     text = " ".join(filter(_ENTRY.fullmatch, entries))
     return dict(zip(_NAMES, textwrap.wrap(text, _LONGEST, break_on_hyphens=False), strict=False))
+
+
+def answered_header(sites: Sequence[str], answered: Collection[str]) -> dict[str, int | str]:
+    """Returns the header that names these of the run's sites; nothing if there are none."""
+    return {ANSWERED: "".join(str(int(site in answered)) for site in sites)} if answered else {}
+
+
+def answered_in(sites: Sequence[str], headers: Mapping[str, int | str]) -> set[str]:
+    """Returns the sites that ``answered_header`` has named."""
+    marks = str(headers.get(ANSWERED, ""))
+    return {site for site, mark in zip(sites, marks, strict=False) if mark == "1"}
 
 
 def verdicts_in(run_id: str, headers: Mapping[str, int | str]) -> dict[str, str]:

@@ -144,8 +144,8 @@ from fluffle.schemas.site_metrics import EVALUATOR, is_mean, site_of, yardstick_
 from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tensors import copied
 
-#: After this number of deadlines without a new version, the coordinator asks all sites to train
-#: again, even if some sites have answered. The broker may have dead-lettered the missing updates,
+#: After this number of deadlines without a new version, the coordinator asks the sites to train
+#: again, even if some have answered. The broker may have dead-lettered the missing updates,
 #: and such updates never arrive.
 ASK_AGAIN = 8
 
@@ -660,7 +660,7 @@ class Coordinator:
             # Publish again at extensions 1, 2, 4, 8, …. A mailbox may have lost the model, but must
             # not be flooded.
             if self._extensions & (self._extensions - 1) == 0:
-                # A new attempt makes all sites train again, even sites whose update is already in
+                # Sites of 0.3.0 train again for a new attempt, even if their update is already in
                 # the buffer and cannot count twice. So begin a new attempt only if necessary.
                 missing = self._resident_failed or self._extensions >= ASK_AGAIN
                 if self.buffer.size == 0 or missing:

@@ -41,7 +41,7 @@ INPUTS = {
         Decided.WITHIN_LIMITS: """
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version
-            header.attempt header.takes_site_metrics
+            header.attempt header.answered header.takes_site_metrics
             plan.sends plan.asks plan.extras secure.max_value secure.scale
         """,
         Decided.NO_EFFECT: """

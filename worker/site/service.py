@@ -4,7 +4,7 @@ version.
     wait ──a model──┬─ of a run that is over: measure and store it; leave, or wait for the next run
       ^             ├─ does not admit this site: log why; leave, or keep waiting
       │             ├─ of a task that is not approved: tell the aggregator; leave, or keep waiting
-      │             ├─ without weights, or its (version, attempt) is done: keep waiting
+      │             ├─ without weights, or already answered: keep waiting
       │             └─ else: measure it ─> train ─> measure the result ─> submit, confirmed
       └──────────────────────────────────────────────────────────────────────────────┘
 
@@ -56,7 +56,7 @@ from fluffle.schemas.reasons import REASONS
 from fluffle.schemas.run_task import CHECKS_TASK
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
-from fluffle.schemas.verdicts import COUNTED, verdicts_in
+from fluffle.schemas.verdicts import COUNTED, answered_in, verdicts_in
 from fluffle.worker.data.same_encoding import at_site
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_tried_trainer
@@ -240,6 +240,9 @@ class ResidentService(Service):
         self._contribution.bytes_down += size
         if model.version < self._behind[0]:  # a new leader has continued from an older copy
             self._behind = (-1, 0)
+        if self._has_answered(model):
+            # A second update cannot count. It would use up budgets, and have new noise.
+            self._behind = max(self._behind, (model.version, model.attempt))
         if not model.asks_for_weights and (model.version, model.attempt) > self._behind:
             try:
                 self._contribute(model)
@@ -249,6 +252,13 @@ class ResidentService(Service):
                     "ended while it waited for the broker"
                 )
                 self._accepts_task(model)  # tells the aggregator
+
+    def _has_answered(self, model: GlobalModel) -> bool:
+        """Returns whether the aggregator says that it holds this site's update of this version."""
+        came_in = self._port.last_model
+        if came_in is None or order(came_in.headers) != order(model.headers()):
+            return False
+        return self._client in answered_in((model.plan.residents or "").split(), came_in.headers)
 
     # ---- admission
 
