@@ -60,6 +60,7 @@ nav:
   - Your own:
       - Task: own-task.md
       - PyTorch: pytorch.md
+      - Language models: language.md
       - Other frameworks: frameworks.md
       - Flower apps: flower.md
       - Python: python.md

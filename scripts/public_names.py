@@ -23,6 +23,7 @@ PARTS = {
         "runs": ("run", "load", "Run", "Verified"),
         "keras_script": ("keras_task",),
         "torch_script": ("torch_task",),
+        "torch_language": ("language_task",),
         "experiment": ("Experiment",),
         "single_turn": ("one_turn",),
         "worth_it": ("baselines",),

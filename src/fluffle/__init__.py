@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from fluffle.worker.files.images import read_images
     from fluffle.worker.files.inputs import read_inputs
     from fluffle.worker.files.tables import read_csv, read_frame, read_parquet
+    from fluffle.worker.language.task import language_task
     from fluffle.worker.metrics.kinds import over_all
     from fluffle.worker.tasks.arrays import ArrayTask
     from fluffle.worker.tasks.keras.from_keras import keras_task
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
 __all__ = ["Experiment", "Run", "Stopped", "UserError", "Verified", "load", "one_turn", "run"]
 __all__ += ["Halving", "Range", "Sweep", "SweepStopped", "baselines", "sweep"]
 __all__ += ["ArrayTask", "ClientData", "Examples", "StreamedTask", "Task", "keras_task"]
-__all__ += ["TorchTask", "over_all", "torch_task"]
+__all__ += ["TorchTask", "language_task", "over_all", "torch_task"]
 __all__ += ["load_data", "read_csv", "read_hub", "read_images", "read_npz", "read_parquet"]
 __all__ += ["Encoding", "read_frame", "read_inputs"]
 __all__ += ["After", "Algorithm", "ClientUpdate", "Phase", "Tensors", "Turn"]
@@ -86,6 +87,7 @@ _MODULES = {
     "fluffle.worker.files.tables": ("read_csv", "read_frame", "read_parquet"),
     "fluffle.worker.files.inputs": ("read_inputs",),
     "fluffle.schemas.encoding": ("Encoding",),
+    "fluffle.worker.language.task": ("language_task",),
     "fluffle.worker.metrics.kinds": ("over_all",),
     "fluffle.worker.tasks.arrays": ("ArrayTask",),
     "fluffle.worker.tasks.keras.from_keras": ("keras_task",),

@@ -1,17 +1,15 @@
-"""The examples with pretrained models run, with models from the hub.
+"""The example of KerasHub runs, with a model from the hub.
 
-``make test-pretrained`` installs what they need into an environment of its own.
+``make test-pretrained`` installs what it needs into an environment of its own.
 """
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -39,17 +37,3 @@ def test_a_model_of_kerashub_learns_what_is_praise(tmp_path: Path) -> None:
     praise, blame = [float(n) for n in numbers[:2]], [float(n) for n in numbers[2:4]]
     assert praise[1] > praise[0]
     assert blame[0] > blame[1]
-
-
-@pytest.mark.skipif(not find_spec("peft"), reason="Transformers and PEFT are not installed")
-def test_a_model_of_transformers_learns_what_is_praise(tmp_path: Path) -> None:
-    code = (EXAMPLES / "peft_reviews.py").read_text()
-    (tmp_path / "reviews.py").write_text(code)
-    # When its command runs
-    command = code[code.index("fluffle run") : code.index('"""', 3)].replace("\\\n", " ")
-    words = command.replace("examples/peft_reviews.py", "reviews.py").split()[1:]
-    said = python(tmp_path, "-m", "fluffle", *words, "--json")
-    # Then it has learnt, and only adapters and head have travelled
-    summary: Any = json.loads(said.splitlines()[-1])
-    assert summary["accuracy"] > 0.9
-    assert summary["bytes_up"] / summary["updates_counted"] < 4e6

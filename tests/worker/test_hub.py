@@ -230,3 +230,9 @@ def test_what_cannot_be_read_is_refused_by_its_name() -> None:
     for arguments, why in refused:
         with pytest.raises(fl.UserError, match=why):
             fl.read_hub("me/mixed", **{"x": "age", "y": "mood", **arguments})
+
+
+def test_one_file_of_this_machine_is_read_without_its_neighbours() -> None:
+    Path("rows [1].jsonl").write_text('{"x": [1, 2], "label": 0}\n{"x": [3, 4], "label": 1}\n')
+    Path("train.jsonl").write_text('{"x": [5, 6], "label": 1}\n')
+    assert fl.read_hub("rows [1].jsonl", x="x", y="label").x.tolist() == [[1, 2], [3, 4]]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import glob
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -26,13 +28,14 @@ class Split:
     def __init__(
         self, name: str, split: str, config: str | None = None, revision: str | None = None
     ) -> None:
-        """name: a name on the hub, or a folder with the same files. Raises: UserError."""
+        """name: a name on the hub, a folder with the same files, or one file. Raises: UserError."""
         with needs("hub", "data sets of Hugging Face need the package {}"):
             from datasets import load_dataset
         #: The split's name in messages.
         self.source = f"{name} ({split})"
+        place, files = _place_of(name)
         try:
-            self._rows = load_dataset(name, config, split=split, revision=revision)
+            self._rows = load_dataset(place, config, split=split, revision=revision, **files)
         except Exception as error:  # the library, the network and the file formats have their own
             raise UserError(f"{self.source} cannot be loaded: {describe(error, 400)}") from error
         if not len(self._rows):
@@ -143,3 +146,11 @@ class Split:
 
     def _refusal(self, column: str, why: str) -> UserError:
         return UserError(f"{self.source}: the column {column!r} {why}.")
+
+
+def _place_of(name: str) -> tuple[str, dict[str, Any]]:
+    """Returns the arguments of ``load_dataset``, which finds a file only through its folder."""
+    file = Path(name)
+    if not file.is_file():
+        return name, {}
+    return str(file.absolute().parent), {"data_files": glob.escape(file.name)}

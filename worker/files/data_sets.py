@@ -58,7 +58,8 @@ def read_hub(
 
     Pictures have the shape (examples, height, width, channels), and uint8 values.
 
-    name: a name such as "flwrlabs/femnist", or a folder with the same files.
+    name: a name such as "flwrlabs/femnist", a folder with the same files, or one JSONL, CSV or
+        Parquet file.
     x: a column of pictures, texts, numbers or lists, or several columns of numbers.
     y: the column of the targets. Texts and the data set's own labels become classes.
     client: the column that names the client of each example.

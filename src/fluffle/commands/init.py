@@ -20,6 +20,7 @@ KINDS = {
     "keras": _TASK,
     "pytorch": _TASK,
     "sklearn": _TASK,
+    "language": ("my_task.py", "chats.jsonl", "experiment.toml", "README.md"),
     "site": ("my_site.py", "make_data.py", "experiment.toml", "README.md"),
     "notebook": ("first.ipynb", "README.md"),
     "strategy": ("my_strategy.py", "experiment.toml", "README.md"),
@@ -33,8 +34,8 @@ def init(
     """Write the files of a first project, which you can run at once and then change.
 
     folder: A new or empty folder.
-    kind: keras, pytorch or sklearn: your own task; site: a site with its own data; notebook;
-        strategy: your own strategy.
+    kind: keras, pytorch or sklearn: your own task; language: fine-tune a language model;
+        site: a site with its own data; notebook; strategy: your own strategy.
     """
     for path in write_start(folder, kind):
         typer.echo(path)
@@ -58,5 +59,5 @@ def _next(folder: Path, kind: str) -> str:
         return shlex.join(["jupyter", "lab", str(folder / "first.ipynb")])
     if kind == "site":
         return f"read {folder / 'README.md'}, which explains how to start the sites"
-    virtual = ("--clock", "virtual") if kind == "strategy" else ()
+    virtual = ("--clock", "virtual") if kind in ("strategy", "language") else ()
     return to_paste("run", folder / "experiment.toml", *virtual)

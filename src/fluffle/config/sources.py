@@ -104,6 +104,7 @@ def resolve(
     files = code if isinstance(source, Mapping) else folder
     with as_python_warnings():
         _deal_by_owner(document)
+        _add_defaults(document, given)
         return ExperimentSource(experiment_of(document, files, where), code)
 
 
@@ -126,8 +127,7 @@ def _deal_by_owner(document: dict[str, Any]) -> None:
     partition = document.get("partition") or {}
     if not isinstance(task, dict) or not isinstance(partition, dict):
         return
-    name = str(task.get("name"))
-    made = user_code.registered(name, "task") if name.startswith(f"{HERE}:") else None
+    made = _given_task(document)
     is_natural = getattr(made, "is_natural", None)
     kind = partition.get("kind", "natural" if is_natural else None)
     if kind != "natural" and is_natural is False:
@@ -142,6 +142,25 @@ def _deal_by_owner(document: dict[str, Any]) -> None:
     if kind == "natural" and (clients := getattr(made, "clients_of_data", None)):
         task["clients"] = clients
         document["partition"] = {**partition, "kind": kind}
+
+
+def _add_defaults(document: dict[str, Any], given: Mapping[str, Any]) -> None:
+    """Add the defaults of ``language_task``, except for keys that the user has set or removed."""
+    defaults = getattr(_given_task(document), "_fluffle_defaults", None)
+    tables = (table for name, table in document.items() if name != "update")
+    if defaults is None or not all(isinstance(table, dict) for table in tables):
+        return
+    for key, value in defaults(document).items():
+        table, _, last = key.partition(".")
+        if key not in given and last not in given:
+            document.setdefault(table, {}).setdefault(last, value)
+
+
+def _given_task(document: Mapping[str, Any]) -> type | None:
+    """Returns the task if it was passed as a class."""
+    task = document.get("task")
+    name = str(task.get("name")) if isinstance(task, dict) else ""
+    return user_code.registered(name, "task") if name.startswith(f"{HERE}:") else None
 
 
 def _lay(document: dict[str, Any], key: str, value: Any) -> None:

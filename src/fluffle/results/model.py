@@ -25,7 +25,7 @@ from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.base.errors import describe
 from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.plugins.registry import usual_code
-from fluffle.plugins.user_code import HERE, forget_changed
+from fluffle.plugins.user_code import HERE, as_registered, forget_changed
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import Stage
@@ -80,6 +80,8 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
     with ExitStack() as stack:
         needs_own_code = stage.code_sha256 is not None and not places.accept_changes
         if needs_own_code and experiment.task.name.startswith(f"{HERE}:"):
+            if (stored := _language_task(experiment.task.name, stage, folder)) is not None:
+                stack.enter_context(as_registered(stored))
             _warn_if_defined_again(experiment.task.name, stage, folder)
         elif needs_own_code:
             code = _unchanged([*folders, (folder / CODE).absolute()], stage, folder)
@@ -88,6 +90,19 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
                 data = data or _folder_of_changed(folders, stage, code)
         stack.enter_context(reading_as(stage.data, experiment.task.name, data or code))
         yield Plan.of(experiment, "delta", code=code, data=data)
+
+
+def _language_task(task: str, stage: Stage, folder: Path) -> type | None:
+    """Returns the ``language_task`` of a script's run, unless this process has that task."""
+    copy = folder / CODE / "LanguageTask.py"
+    if task != f"{HERE}:{copy.stem}" or not copy.is_file():
+        return None
+    files = files_of([task], Path())
+    if files and changed_file(stage, files) is None:
+        return None
+    from fluffle.worker.language.task import as_stored
+
+    return as_stored(copy.read_text(encoding="utf-8"))
 
 
 def _warn_if_defined_again(task: str, stage: Stage, folder: Path) -> None:

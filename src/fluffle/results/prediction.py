@@ -1,4 +1,4 @@
-"""Applies a run's model to a table that is not yet encoded."""
+"""Applies a run's model to a table that is not yet encoded, or to texts."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from fluffle.results.model import (
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.files.encoding_request import plain_encoding
 from fluffle.worker.files.inputs import read_inputs
+from fluffle.worker.language.inference import classified, generated
+from fluffle.worker.language.task import LanguageTask
 from fluffle.worker.tasks.registry import load_task, trying
 
 
@@ -24,6 +26,11 @@ def predictions(folder: Path, plan: Plan, places: Places, weights: Tensors, tabl
     """Returns the outputs for a table. Call it inside ``plan_of_run``. Raises: UserError."""
     # Only keras_task's model is known to need no code, because that task has no ``preprocess``.
     task = task_of(plan) if plan.task.name == f"{HERE}:KerasTask" else load_task(plan)
+    if isinstance(task, LanguageTask):
+        if not task.material.classes:
+            raise UserError("this model continues texts, and has no classes. Use run.generate.")
+        model = run_model(folder, plan, places, weights)
+        return trying(task, lambda: classified(model, task.material, table))
     encoding = encoding_of_run(folder, plan, task)
     facts = last_stage(folder).data.of_model
     if encoding is None and facts is not None and facts.are_as_read:
@@ -40,3 +47,16 @@ def predictions(folder: Path, plan: Plan, places: Places, weights: Tensors, tabl
     if task is None:
         return engine.predict(model, None, x)
     return trying(task, lambda: engine.predict(model, task, x))
+
+
+def generation(
+    folder: Path, plan: Plan, places: Places, weights: Tensors, prompt: Any, **options: Any
+) -> Any:
+    """As ``Run.generate``. Call it inside ``plan_of_run``. Raises: UserError."""
+    task = load_task(plan)
+    if not isinstance(task, LanguageTask):
+        raise UserError("generate needs a run of language_task. For other tasks, use run.model.")
+    if task.material.classes:
+        raise UserError("this model is a classifier, and writes no text. Use run.predict.")
+    model = run_model(folder, plan, places, weights)
+    return trying(task, lambda: generated(model, task.material, prompt, **options))

@@ -199,7 +199,8 @@ class Run:
         """Returns the model's outputs for each row of a data frame or of a table's file. The table
         is encoded as the training data were, and then goes through the task's ``preprocess``.
 
-        An ArrayTask needs the method ``predict(weights, x)``. Raises: UserError.
+        An ArrayTask needs the method ``predict(weights, x)``. The classifier of a ``language_task``
+        also takes a list of texts. Raises: UserError.
         """
         from fluffle.results.prediction import predictions
 
@@ -226,6 +227,30 @@ class Run:
         path = None if out is None else Path(out)
         with as_python_warnings(), as_registered(_TASKS.get(self)):
             return export(self.folder, format, str(version), path, whose, self._places)
+
+    def generate(
+        self,
+        prompt: Any,
+        version: int | str = "last",
+        *,
+        max_new_tokens: int = 100,
+        as_question: bool | None = None,
+        **options: Any,
+    ) -> Any:
+        """Returns the text with which the model of a ``language_task`` answers or continues.
+
+        prompt: a text or a chat's messages. For a list of these, the result is a list, and the
+            model is loaded only once.
+        as_question: whether a text is answered, and not continued. Default: as in the training.
+        options: for ``generate`` of Transformers. Without ``do_sample=True``, it does not sample.
+        Raises: UserError.
+        """
+        from fluffle.results.prediction import generation
+
+        tensors = self.weights(version)
+        options |= {"max_new_tokens": max_new_tokens, "as_question": as_question}
+        with self._plan() as plan:
+            return generation(self.folder, plan, self._places, tensors, prompt, **options)
 
     @property
     def _places(self) -> Places:

@@ -28,6 +28,7 @@ from fluffle.worker.engines.torch.earlier_form import warnings_of
 from fluffle.worker.engines.torch.findings import trial_indices
 from fluffle.worker.engines.torch.frozen import changed_frozen, keeping_frozen
 from fluffle.worker.engines.torch.memory import note_training
+from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.try_metrics import try_metrics
@@ -59,6 +60,7 @@ def try_once(plan: Plan) -> None:
         _try_out(plan, ("dataset",), None)
 
 
+@on_one_core()  # on a busy machine, several threads would mostly wait for each other
 def _try_out(plan: Plan, parts: Sequence[str], experiment: Experiment | None) -> None:
     trainer = _with_new_model(plan)
     task = trainer.task

@@ -12,11 +12,13 @@ from fluffle.schemas import Plan
 from fluffle.schemas.provenance import Trial
 from fluffle.worker.engines.torch.batches import Batches
 from fluffle.worker.engines.torch.findings import trial_indices
+from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.trial import measured, trial_values
 from fluffle.worker.tasks.by_client import Indices
 
 
+@on_one_core()
 def trial_of(plan: Plan) -> Trial | None:
     """Returns None if the task does not do the same twice."""
     trainer = TorchTrainer(plan)

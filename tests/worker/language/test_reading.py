@@ -1,0 +1,161 @@
+"""What ``language_task`` takes from a user's texts, and which tokens the loss counts."""
+
+from __future__ import annotations
+
+import csv
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fluffle as fl
+from fluffle.worker.language.corpus import Texts
+
+transformers = pytest.importorskip("transformers")
+pytest.importorskip("peft")
+
+ROWS = [
+    {"user": "ann", "prompt": 'Say "hi", twice', "answer": "hi;\nhi"},
+    {"user": "bob", "prompt": "Größe?\u2028", "answer": "007"},
+]
+CHAT = [
+    {"role": "system", "content": "s"},
+    {"role": "user", "content": "q"},
+    {"role": "assistant", "content": "one"},
+    {"role": "user", "content": "one"},
+    {"role": "assistant", "content": "two"},
+]
+
+
+def read(tiny: Path, data: Any, **arguments: Any) -> tuple[list[tuple[str, str]], Texts]:
+    """Each example's whole text, and the part of it that counts."""
+    material = fl.language_task(tiny, data, **{"test": data} | arguments).read  # type: ignore[attr-defined]
+    texts = material.texts("dataset")
+    decode = material.tokenizer.decode
+    return [(decode(ids), decode(ids[counts])) for ids, counts in texts.tokens], texts
+
+
+def with_template(tiny: Path, template: str | None) -> Any:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tiny)
+    tokenizer.chat_template = template
+    return tokenizer
+
+
+def saved(kind: str, folder: Path) -> Any:
+    import datasets
+    import pandas as pd
+
+    file = folder / f"rows.{kind.split()[0]}"
+    lines = "".join(json.dumps(row, ensure_ascii=False) + "\r\n\r\n" for row in ROWS)
+    if kind.startswith("jsonl"):
+        file.write_bytes(lines.encode("utf-16" if "16" in kind else "utf-8-sig"))
+    elif kind == "json":
+        file.write_text(json.dumps(ROWS, indent=2))
+    elif kind.startswith("csv"):
+        with file.open("w", newline="", encoding="utf-8-sig") as opened:
+            writer = csv.DictWriter(opened, [*ROWS[0]], delimiter=kind[-1])
+            writer.writeheader()
+            writer.writerows(ROWS)
+    elif kind == "parquet":
+        pd.DataFrame(ROWS).to_parquet(file)
+    else:
+        return pd.DataFrame(ROWS) if kind == "frame" else datasets.Dataset.from_list(ROWS)
+    return file
+
+
+@pytest.mark.parametrize(
+    "kind", ["jsonl", "jsonl 16", "json", "csv ,", "csv ;", "parquet", "frame", "dataset"]
+)
+def test_every_form_of_data_gives_the_same_texts(tiny: Path, tmp_path: Path, kind: str) -> None:
+    found, texts = read(tiny, saved(kind, tmp_path), client="user")
+    assert found == [
+        (f"<user>{row['prompt']}<end>\n<assistant>{row['answer']}<end>", f"{row['answer']}<end>")
+        for row in ROWS
+    ]
+    assert texts.data.clients == ("ann", "bob")
+
+
+def test_all_answers_of_a_chat_count_with_their_end_tokens(tiny: Path) -> None:
+    [(whole, counted)], _ = read(tiny, [{"messages": [*CHAT, {"role": "user", "content": "x"}]}])
+    assert whole.startswith("<system>s<end>\n<user>q<end>\n<assistant>one<end>\n<user>one")
+    assert counted == "one<end>two<end>"
+
+
+def test_a_template_that_rewrites_earlier_answers_gives_an_example_for_each(tiny: Path) -> None:
+    thinking = (
+        "{% for m in messages %}<{{ m.role }}>"
+        "{% if loop.last and m.role == 'assistant' %}hm {% endif %}{{ m.content }}<end>{% endfor %}"
+        "{% if add_generation_prompt %}<assistant>{% endif %}"
+    )
+    found, _ = read(tiny, [{"messages": CHAT}], tokenizer=with_template(tiny, thinking))
+    assert [counted for _, counted in found] == ["hm one<end>", "hm two<end>"]
+
+
+def test_alpacas_columns_and_plain_texts_need_no_template(tiny: Path) -> None:
+    plain = with_template(tiny, None)
+    rows = [{"instruction": "Add", "input": more, "output": 3} for more in ("1 2", "")]
+    found, _ = read(tiny, rows, tokenizer=plain)
+    assert found == [("Add\n\n1 2\n3<end>", "3<end>"), ("Add\n3<end>", "3<end>")]
+    assert read(tiny, [{"Text": "abc"}])[0] == [("abc<end>", "bc<end>")]
+    with pytest.raises(fl.UserError, match="has chats, but the model has no chat template"):
+        read(tiny, [{"messages": CHAT}], tokenizer=plain)
+
+
+def test_one_line_says_what_was_cut_and_left_out(tiny: Path) -> None:
+    pairs = [("q", "a"), ("q", "a" * 50), ("q" * 50, "a"), ("q", " ")]
+    rows = [{"id": 1, "prompt": prompt, "answer": answer} for prompt, answer in pairs]
+    found, texts = read(tiny, rows, max_length=25)
+    assert [counted for _, counted in found] == ["a<end>", "aaaaa"]
+    assert texts.has_doubts
+    assert texts.understood == (
+        "the data: 2 texts from prompt='prompt', answer='answer'; loss on the answers, in the chat "
+        "template; 1 cut to max_length=25 tokens; left out: 1 text whose answer begins after the "
+        "cut, 1 row without a prompt or an answer, id"
+    )
+
+
+@pytest.mark.parametrize(
+    ("rows", "arguments", "said"),
+    [
+        (
+            [{"instruction": "a", "input": "", "output": "b", "text": "ab"}],
+            {},
+            "Add prompt=['instruction', 'input'], answer='output'; or text='text'",
+        ),
+        ([{"q": "a", "a": "b"}], {}, "has the columns q, a. Name those to learn from"),
+        (ROWS, {"client": "usr"}, "but no column 'usr'"),
+        (ROWS, {"prompt": "prompt"}, "does not say what to learn"),
+        (ROWS, {"max_length": 10}, "no answer begins within max_length=10"),
+        (ROWS, {"max_length": 129}, "takes at most 128 tokens"),
+        (ROWS, {"lora": True}, "must be a rank"),
+        (ROWS, {"classes": ["a", "b"]}, "classes= is for a classifier"),
+        (ROWS, {"client": "user", "test": 0.1}, "none is left to test"),
+        ([*ROWS, {"prompt": "a", "answer": "b"}], {"client": "user"}, "row 3: user is empty"),
+        ([{"messages": [{"from": "human", "value": "a"}]}], {}, "row 1: messages must be a list"),
+        ([{"prompt": CHAT, "answer": "a"}], {}, "write messages='prompt'"),
+        ("absent.jsonl", {}, "there is no file"),
+    ],
+)
+def test_what_cannot_be_understood_is_refused(
+    tiny: Path, rows: Any, arguments: dict[str, Any], said: str
+) -> None:
+    with pytest.raises(fl.UserError) as refused:
+        read(tiny, rows, **arguments)
+    assert said in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "said"),
+    [
+        ("a.jsonl", b'{"text": "a"}\n{"text": "b\n', "line 2 is not JSON"),
+        ("a.csv", b"text\nfine\none, two\n", "line 3 has 2 cells"),
+        ("a.csv", b"text\nGr\xf6\xdfe\n", "line 2 is not UTF-8"),
+    ],
+)
+def test_a_damaged_file_is_refused_by_its_line(
+    tiny: Path, tmp_path: Path, name: str, content: bytes, said: str
+) -> None:
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(fl.UserError, match=said):
+        read(tiny, tmp_path / name)

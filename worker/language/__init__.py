@@ -1,0 +1,1 @@
+"""Fine-tunes a model of Transformers on texts. Only functions import PyTorch and Transformers."""

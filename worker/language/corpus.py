@@ -1,0 +1,182 @@
+"""Makes the training examples and the test examples of a language task from its rows."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas import UserError
+from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.declared import numbered
+from fluffle.worker.data.partitions import some_of_each
+from fluffle.worker.files.understood import line, numbers_of, several
+from fluffle.worker.language import tokens
+from fluffle.worker.language.columns import Columns, chat_at, check_columns, name_at, text_at
+from fluffle.worker.language.rows import Rows
+from fluffle.worker.language.tokens import Tokens
+
+#: The key under which an item has its class or its category.
+GROUP = "group"
+
+
+@dataclass(frozen=True)
+class Texts:
+    """Examples as a ``Dataset``."""
+
+    tokens: list[Tokens]
+    #: x has each example's row, and y its class or its category, if it has one.
+    data: ClientData
+    #: The line that says how the rows were read, and whether it is a warning.
+    understood: str
+    has_doubts: bool
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    def __getitem__(self, index: int) -> dict[str, Any]:
+        group = self.data.y[index].item() if self.data.classes else None
+        return {"tokens": self.tokens[index], GROUP: group}
+
+    @property
+    def sha256(self) -> str:
+        """A hash of the tokens."""
+        digest = hashlib.sha256()
+        for ids, counts in self.tokens:
+            digest.update(ids.tobytes() + counts.tobytes())
+        return digest.hexdigest()
+
+    def split(self, share: float) -> tuple[Texts, Texts]:
+        """Returns the examples for training, and those of this share of each client's rows.
+
+        Raises: UserError.
+        """
+        _, firsts, row_of = np.unique(self.data.x, return_index=True, return_inverse=True)
+        owners = np.zeros(len(self), np.int32) if self.data.owners is None else self.data.owners
+
+        def many(counts: NDArray[Any]) -> NDArray[Any]:
+            nearest = np.rint(counts * share)
+            return np.minimum(nearest if nearest.any() else 1, counts - 1)
+
+        is_test = some_of_each(owners[firsts], np.random.default_rng(0), many)[row_of]
+        if not is_test.any():
+            raise UserError("no client has two texts, so none is left to test. Pass test=FILE.")
+        said = f"{self.understood}. {is_test.sum():,} of the texts are for the test"
+        return self._only(~is_test, said), self._only(is_test, said)
+
+    def _only(self, chosen: NDArray[np.bool_], understood: str) -> Texts:
+        data = self.data
+        owners = None if data.owners is None else data.owners[chosen]
+        data = replace(data, x=data.x[chosen], y=data.y[chosen], owners=owners)
+        own = [self.tokens[place] for place in np.flatnonzero(chosen)]
+        return Texts(own, data, understood, self.has_doubts)
+
+
+@dataclass(frozen=True)
+class Reader:
+    """All that decides how rows become examples."""
+
+    tokenizer: Any
+    max_length: int
+    columns: Columns
+    client: str | None
+    category: str | None
+    classes: Sequence[str] | None
+
+    def texts(self, rows: Rows) -> Texts:
+        """Returns the examples. Raises: UserError."""
+        check_columns(rows, self._used)
+        if self.columns.messages and not self.tokenizer.chat_template:
+            raise UserError(
+                f"{rows.source} has chats, but the model has no chat template. Choose a model for "
+                "chats, or pass a tokenizer= with a chat_template."
+            )
+        counts: Counter[str] = Counter()
+        found = [
+            (row, one) for row in range(len(rows.cells)) for one in self._at(rows, row, counts)
+        ]
+        if not found:
+            why = f"no answer begins within max_length={self.max_length} tokens. Raise max_length"
+            raise UserError(f"{rows.source}: {why if counts['lost'] else self._none}.")
+        data = self._data(rows, [row for row, _ in found])
+        said = line(rows.source, self._facts(data, counts), self._left_out(rows, counts))
+        return Texts([one for _, one in found], data, said, has_doubts=bool(counts["lost"]))
+
+    @property
+    def _used(self) -> list[str]:
+        return [*self.columns.names, *filter(None, (self.client, self.category))]
+
+    @property
+    def _none(self) -> str:
+        if self.columns.messages:
+            return "no chat has a message with the role 'assistant' after another message"
+        return "all texts are empty"
+
+    def _at(self, rows: Rows, row: int, counts: Counter[str]) -> Iterator[Tokens]:
+        """Yields the examples of a row, and counts what is cut or left out."""
+        text = text_at(rows, row, self.columns.text) if self.columns.text else ""
+        if text and self.columns.label:
+            one, is_cut = tokens.to_classify(self.tokenizer, text, self.max_length)
+            counts["cut"] += is_cut
+            yield one
+            return
+        if self.columns.text:
+            whole = [tokens.of_text(self.tokenizer, text)] if text else []
+        else:
+            whole = self._of_chat(rows, row)
+        counts["empty"] += not whole
+        for one in whole:
+            cut = Tokens(one.ids[: self.max_length].copy(), one.counts[: self.max_length].copy())
+            if cut.counts[1:].any():
+                counts["cut"] += len(one.ids) > self.max_length
+                yield cut
+            else:
+                counts["lost"] += 1
+
+    def _of_chat(self, rows: Rows, row: int) -> list[Tokens]:
+        chat = chat_at(rows, row, self.columns)
+        try:
+            return [*tokens.of_chat(self.tokenizer, chat)]
+        except UserError as error:
+            raise rows.refusal(row, str(error)) from error
+
+    def _data(self, rows: Rows, kept: list[int]) -> ClientData:
+        def names_in(column: str) -> NDArray[np.str_]:
+            return np.array([name_at(rows, row, column) for row in kept])
+
+        y: NDArray[Any] = np.zeros((len(kept), 0), np.int32)
+        classes: tuple[str, ...] = ()
+        if group := self.columns.label or self.category:
+            known = self.classes or rows.classes.get(group)
+            y, classes = numbered(names_in(group), known, rows.source, target=group)
+        whose = names_in(self.client) if self.client else None
+        return ClientData.by_name(np.array(kept), y, whose, rows.source, classes)
+
+    def _facts(self, data: ClientData, counts: Counter[str]) -> Iterator[str]:
+        columns = self.columns
+        yield f"{several(len(data.y), 'text')} from {columns}"
+        if columns.label:
+            yield numbers_of(data.classes)
+        elif columns.text:
+            yield "loss on all tokens"
+        else:
+            how = "in the chat template" if self.tokenizer.chat_template else "after a line break"
+            yield f"loss on the answers, {how}"
+        if self.client:
+            yield f"{several(len(data.clients), 'client')} by {self.client}"
+        if self.category:
+            yield f"{several(len(data.classes), 'category', 'categories')} by {self.category}"
+        yield f"{counts['cut']:,} cut to max_length={self.max_length} tokens"
+
+    def _left_out(self, rows: Rows, counts: Counter[str]) -> Iterator[str]:
+        if counts["lost"]:
+            yield f"{several(counts['lost'], 'text')} whose answer begins after the cut"
+        if counts["empty"]:
+            what = "a text" if self.columns.text else "a prompt or an answer"
+            yield f"{several(counts['empty'], 'row')} without {what}"
+        yield from (str(name) for name in rows.columns if name not in self._used)

@@ -1,0 +1,53 @@
+"""The settings with which a script fine-tunes a language model, unless it names others."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from fluffle.schemas.tables.data import TaskTable
+
+_BATCH = 8
+#: The examples that go through the model at once.
+_MICRO_BATCH = 4
+#: The most steps of a turn, as in OpenFedLLM (arXiv 2402.06954).
+_STEPS = 10
+#: A run passes over the texts about so often, within the range of versions.
+_PASSES = 3
+_VERSIONS = (10, 100)
+_QUORUM = 3
+#: Fluffle's usual rate suits an adapter, but would destroy pretrained weights.
+_RATE_OF_ALL_WEIGHTS = 5e-5
+#: On a processor, a turn takes longer than the usual deadline.
+_DEADLINE_S = 600.0
+
+
+def defaults_for(
+    texts: int, has_adapter: bool, has_categories: bool, document: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Returns values by TABLE.KEY, for an experiment with these tables."""
+    training = document.get("training", {})
+    clients = _count(document["task"].get("clients"), TaskTable().clients)
+    batch = _count(training.get("batch_size"), _BATCH)
+    found: dict[str, Any] = {"training.batch_size": batch}
+    if batch > 1e9:
+        found["training.micro_batch_size"] = _MICRO_BATCH
+    if not has_adapter:
+        found["training.learning_rate"] = _RATE_OF_ALL_WEIGHTS
+    of_turn = texts / clients
+    if of_turn > _STEPS * batch and not {"epochs", "algorithm"} & training.keys():
+        found["training.steps"] = _STEPS
+        of_turn = _STEPS * batch
+    least, most = _VERSIONS
+    versions = math.ceil(_PASSES * texts / (of_turn * min(_QUORUM, clients)))
+    found["experiment.versions"] = min(max(versions, least), most)
+    found["partition.kind"] = "dirichlet" if has_categories else "iid"
+    if str(document.get("participation", {}).get("mode")).lower() != "cohort":
+        found["aggregation.deadline_s"] = _DEADLINE_S
+    return found
+
+
+def _count(given: Any, default: int) -> int:
+    """The experiment's validation names a wrong value."""
+    return given if isinstance(given, int) and given > 0 else default

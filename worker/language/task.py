@@ -1,0 +1,340 @@
+"""``language_task``: a ``TorchTask`` from a pretrained model and a file with texts."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, ClassVar
+
+from numpy.typing import NDArray
+
+from fluffle.base.own_frames import OWN_MODULE
+from fluffle.plugins.code_files import GIVEN, comments_on
+from fluffle.schemas import UserError
+from fluffle.worker.data.origins import Origin, note
+from fluffle.worker.data.partitions import BY_LABEL
+from fluffle.worker.data.structure import Examples
+from fluffle.worker.language.base import Base, padding_of
+from fluffle.worker.language.columns import Columns, columns_in
+from fluffle.worker.language.corpus import GROUP, Reader, Texts
+from fluffle.worker.language.defaults import defaults_for
+from fluffle.worker.language.loss import Perplexity, inputs_of, labels_of, loss_by_token
+from fluffle.worker.language.rows import rows_of
+from fluffle.worker.tasks.torch.data import Part
+from fluffle.worker.tasks.torch.description import described, is_module
+from fluffle.worker.tasks.torch.task import TorchTask
+
+#: In a run's copy of a script's task, this begins the line with the arguments.
+_ARGUMENTS = "# language_task: "
+
+
+@dataclass(frozen=True)
+class Request:
+    """The arguments of ``language_task``."""
+
+    base: Base
+    data: Any
+    test: Any
+    columns: Columns
+    client: str | None
+    category: str | None
+    classes: tuple[str, ...] | None
+    max_length: int | None
+
+
+class Material:
+    """The tokenizer and the texts of a request. Each is read when it is first needed, because an
+    organiser has no data.
+    """
+
+    def __init__(self, request: Request, place: Path, of_sites: bool = False) -> None:
+        """place: the folder in which relative paths begin, or the file with the data."""
+        self.request = request
+        self.folder = place.parent if place.is_file() else place
+        self._data = place if place.is_file() else self._at(request.data)
+        self._of_sites = of_sites
+
+    def _at(self, data: Any) -> Any:
+        return self.folder / data if isinstance(data, str) else data
+
+    @cached_property
+    def tokenizer(self) -> Any:
+        """The model's tokenizer."""
+        return self.request.base.tokenizer_in(self.folder)
+
+    @cached_property
+    def max_length(self) -> int:
+        """The largest number of tokens in a text."""
+        return self.request.base.length(self.folder, self.tokenizer, self.request.max_length)
+
+    @cached_property
+    def columns(self) -> Columns:
+        """The columns that the request names, or else those with well-known names."""
+        return self.request.columns if self.request.columns.names else self._read[0]
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The classes of a classifier; () for a model that continues texts."""
+        if self.request.classes or self._of_sites:
+            return self.request.classes or ()
+        return self.texts("dataset").data.classes if self.columns.label else ()
+
+    def texts(self, part: str) -> Texts:
+        """Returns the examples of "dataset" or "test"."""
+        return self._read[1][part]
+
+    @cached_property
+    def _read(self) -> tuple[Columns, dict[str, Texts]]:
+        request = self.request
+        rows = rows_of(self._data)
+        others = [*filter(None, (request.client, request.category))]
+        columns = request.columns if request.columns.names else columns_in(rows, others)
+        _check_labels(request, columns, self._of_sites)
+        reader = Reader(
+            self.tokenizer, self.max_length, columns, request.client, request.category,
+            request.classes,
+        )  # fmt: skip
+        train = reader.texts(rows)
+        if columns.label and len(train.data.classes) < 2:
+            raise UserError(f"{rows.source}: all texts have the same {columns.label}")
+        if isinstance(request.test, float):
+            train, test = train.split(request.test)
+        else:
+            rows = rows_of(self._at(request.test))
+            # Test examples need no client, and no category.
+            client = request.client if request.client in rows.columns else None
+            reader = replace(reader, client=client, category=None, classes=train.data.classes)
+            test = reader.texts(rows)
+        return columns, {"dataset": train, "test": test}
+
+
+class LanguageTask(TorchTask, label=GROUP):
+    """What ``language_task`` returns."""
+
+    request: ClassVar[Request]
+    #: What a script has read. A task in a file reads from its ``data_dir``.
+    read: ClassVar[Material | None] = None
+    _has_told = False
+
+    @cached_property
+    def material(self) -> Material:
+        """The tokenizer and the texts."""
+        return self.read or Material(self.request, self.data_dir, of_sites=not self.clients)
+
+    @property
+    def metrics(self) -> Any:  # type: ignore[override]
+        """The accuracy of a classifier, or the perplexity."""
+        return ["accuracy"] if self.material.classes else [Perplexity()]
+
+    def model(self) -> Any:
+        material = self.material
+        tells = not self._has_told
+        self._has_told = True
+        return self.request.base.made(material.folder, material.tokenizer, material.classes, tells)
+
+    def dataset(self) -> Texts:
+        texts = self.material.texts("dataset")
+        if self.clients and self.partition.kind in BY_LABEL and not texts.data.classes:
+            raise UserError(
+                f"partition.kind = {self.partition.kind!r} divides by a category. Name its column "
+                "in language_task, with category=."
+            )
+        return texts
+
+    def test(self) -> Texts:
+        return self.material.texts("test")
+
+    def collate(self, items: list[Any]) -> dict[str, Any]:
+        import torch
+
+        texts = [item["tokens"] for item in items]
+        batch = inputs_of(texts, padding_of(self.material.tokenizer))
+        if self.material.classes:
+            return batch | {"labels": torch.tensor([item[GROUP] for item in items])}
+        return batch | {"labels": labels_of(texts)}
+
+    def step(self, model: Any, batch: dict[str, Any]) -> tuple[Any, Any]:
+        from torch.nn.functional import cross_entropy
+
+        if self.material.classes:
+            logits = model(batch["input_ids"], batch["attention_mask"]).logits.float()
+            return cross_entropy(logits, batch["labels"]), logits
+        loss = loss_by_token(model, batch)
+        return loss, loss
+
+    def _returned(self, part: str) -> Any:
+        if part not in self._parts:
+            texts: Texts = getattr(self, part)()
+            data = texts.data
+            y: NDArray[Any] = data.y.copy()
+            note(Origin(texts.understood, data.classes, has_doubts=texts.has_doubts), y)
+            if data.owners is not None:  # in another process, the array has lost its names
+                note(Origin(clients=data.clients), data.owners)
+            self._parts[part] = Part(Examples(data.x, y), texts, data.owners, data.clients, texts)
+        return super()._returned(part)
+
+
+def language_task(
+    model: Any,
+    data: Any,
+    *,
+    client: str | None = None,
+    lora: Any = None,
+    test: Any = 0.1,
+    text: str | None = None,
+    label: str | None = None,
+    prompt: str | Sequence[str] | None = None,
+    answer: str | None = None,
+    messages: str | None = None,
+    category: str | None = None,
+    classes: Sequence[str] | None = None,
+    max_length: int | None = None,
+    tokenizer: Any = None,
+    sha256: str | None = None,
+) -> type[TorchTask]:
+    """Makes a task that fine-tunes a model of Transformers on texts. Needs the extra ``language``.
+
+    model: a folder, a name on the Hugging Face hub, a model, or a function that makes one. A folder
+        or a name is loaded in float32. A model keeps its dtype, and training never changes it.
+    data: a file (JSONL, JSON, CSV or Parquet), a data set of Hugging Face, a data frame, or a list
+        of dicts. In a task's file, relative paths begin at ``--data``, or else beside this file.
+    client: the column that names the client of each text.
+    lora: the rank of LoRA in all linear layers, or a PEFT configuration. None: all weights train.
+    test: the share of each client's texts on which no client trains, or other data.
+    text, label, prompt, answer, messages: the columns, unless they have well-known names. A list of
+        columns in ``prompt`` is joined by empty lines. With ``label``, the model is a classifier.
+    category: the column by which a partition such as "dirichlet" divides the texts.
+    classes: the labels, in the order of their numbers. Sites need them.
+    max_length: the number of tokens after which a text is cut. Default: 512, if the model has room.
+    tokenizer: a folder, a name or a tokenizer. Default: that of the model.
+    sha256: the hash that the base must have. Each run prints it.
+    Raises: UserError.
+    """
+    _check_installed()
+    prompts = (prompt,) if isinstance(prompt, str) else tuple(prompt or ())
+    request = Request(
+        Base(_plain(model), _plain(tokenizer), lora, sha256),
+        _plain(data),
+        _plain(test),
+        Columns(text or (label and "text"), label, prompts, answer, messages),
+        client,
+        category,
+        None if classes is None else tuple(map(str, classes)),
+        max_length,
+    )
+    _check(request)
+    module = str(sys._getframe(1).f_globals.get("__name__"))
+    own: dict[str, Any] = {"__module__": module, "request": request}
+    if not module.startswith(OWN_MODULE):
+        own |= _of_script(Material(request, Path.cwd()))
+    return _task_with(own)
+
+
+def as_stored(text: str) -> type[TorchTask] | None:
+    """Returns a script's task without its data, from a run's copy of it. None if the script has
+    passed a model or a tokenizer as an object.
+    """
+    lines = [line for line in text.splitlines() if line.startswith(_ARGUMENTS)]
+    stored = json.loads(lines[0].removeprefix(_ARGUMENTS)) if lines else {}
+    if not (stored.get("model") and stored.get("tokenizer")):
+        return None
+    _check_installed()
+    lora = stored["lora"]
+    if isinstance(lora, dict):
+        from peft import get_peft_config
+
+        lora = get_peft_config(lora)
+    base = Base(stored["model"], stored["tokenizer"], lora, None)
+    columns = Columns(**stored["columns"] | {"prompt": tuple(stored["columns"]["prompt"])})
+    classes = tuple(stored["classes"])
+    request = Request(base, None, None, columns, None, None, classes, stored["max_length"])
+    return _task_with({"request": request, "read": Material(request, Path.cwd()), GIVEN: text})
+
+
+def _task_with(own: dict[str, Any]) -> type[TorchTask]:
+    saves = {"save": "trained"} if own["request"].base.has_adapter else {}
+    return type(LanguageTask.__name__, (LanguageTask,), own, **saves)
+
+
+def _of_script(material: Material) -> dict[str, Any]:
+    """A script's data are read at once, because they decide the run's clients and defaults."""
+    train = material.texts("dataset")
+    base = material.request.base
+    own: dict[str, Any] = {"read": material, GIVEN: _described(material)}
+    own["_fluffle_defaults"] = partial(
+        defaults_for, len(train), base.has_adapter, bool(material.request.category)
+    )
+    if train.data.owners is not None:
+        own |= {"is_natural": True, "clients_of_data": len({*train.data.owners.tolist()})}
+    return own
+
+
+def _described(material: Material) -> str:
+    """Describes the task, so that a run notices a change, and ``as_stored`` can make it again."""
+    base = material.request.base
+
+    def named(given: Any) -> str | None:
+        if not isinstance(given, str):
+            return None
+        return str(material.folder / given) if (material.folder / given).is_dir() else given
+
+    stored = {
+        "model": named(base.model),
+        "tokenizer": named(base.model if base.tokenizer is None else base.tokenizer),
+        "lora": base.lora.to_dict() if hasattr(base.lora, "to_dict") else base.lora,
+        "columns": vars(material.columns),
+        "classes": material.classes,
+        "max_length": material.max_length,
+    }
+    arguments = json.dumps(
+        stored, default=lambda one: sorted(one) if type(one) is set else str(one)
+    )
+    hashes = [f"{part}: {material.texts(part).sha256}" for part in ("dataset", "test")]
+    layers = described(base.model, None, None, {}) if is_module(base.model) else ""
+    return f"{_ARGUMENTS}{arguments}\n{comments_on(hashes, [])}{layers}"
+
+
+def _plain(given: Any) -> Any:
+    return os.path.expanduser(given) if isinstance(given, str | os.PathLike) else given
+
+
+def _check_installed() -> None:
+    for package in ("torch", "transformers", "peft"):
+        if importlib.util.find_spec(package) is None:
+            raise UserError(f"language_task needs {package}: pip install 'fluffle[language]'")
+
+
+def _check(request: Request) -> None:
+    """Raises: UserError for arguments that cannot be used, whatever the data are."""
+    lora = request.base.lora
+    if not (lora is None or _is_count(lora, 1) or hasattr(lora, "peft_type")):
+        raise UserError(f"lora={lora!r} must be a rank, such as 8, or a LoraConfig of PEFT")
+    if getattr(lora, "is_prompt_learning", False):
+        raise UserError("lora= takes no method that learns prompts. Use torch_task for these.")
+    if not (request.max_length is None or _is_count(request.max_length, 2)):
+        raise UserError(f"max_length={request.max_length!r} must be a number of at least 2 tokens")
+    test = request.test
+    if test is None or (isinstance(test, int | float) and not 0 < test < 1):
+        raise UserError(f"test={test!r} must be a share above 0 and below 1, or other data")
+    if not (isinstance(request.base.model, str) or callable(request.base.model)):
+        raise UserError("the model must be a name, a folder, a model, or a function that makes one")
+
+
+def _is_count(value: Any, least: int) -> bool:
+    return type(value) is int and value >= least
+
+
+def _check_labels(request: Request, columns: Columns, of_sites: bool) -> None:
+    """Raises: UserError if ``classes`` or ``category`` does not fit the columns."""
+    if request.classes and not columns.label:
+        raise UserError("classes= is for a classifier. Name the labels' column with label=.")
+    if columns.label and request.category:
+        raise UserError("a partition divides a classifier's texts by label. Remove category=.")
+    if columns.label and of_sites and not request.classes:
+        raise UserError("all sites must number the labels alike. Add classes=[…] to language_task.")
