@@ -101,7 +101,7 @@ class EvaluationTable(PlanTable):
     #: Use only this many test examples. Default: all.
     examples: int | None = Field(None, ge=1, le=2**31)
     #: For a TorchTask: the number of examples in a batch of an evaluation. Default:
-    #: training.batch_size.
+    #: training.micro_batch_size or training.batch_size.
     examples_at_once: Annotated[int | None, MayChange()] = Field(None, ge=1, le=2**31)
     #: Also report how accuracy and loss differ between clients: the worst client, the worst tenth,
     #: the mean and the standard deviation. Default: false.

@@ -97,3 +97,12 @@ def statistics_shape_of(layer: keras.layers.Normalization) -> Sequence[int]:
 def replace_function(metric: LossOrMetric, function: LossOrMetric) -> None:
     """Make a ``MeanMetricWrapper`` take the mean of another function of (targets, predictions)."""
     metric._fn = function
+
+
+def as_loss(named: LossOrMetric) -> Any:
+    """Returns the ``keras.Loss`` that ``compile`` makes of a name or a function."""
+    import keras
+    from keras.src.losses.losses import LossFunctionWrapper
+
+    loss = keras.losses.get(named)
+    return loss if isinstance(loss, keras.Loss) else LossFunctionWrapper(loss)

@@ -61,6 +61,8 @@ def check_consistent(experiment: Experiment, *, stored: bool) -> None:
     _check_secrets(experiment, stored)
     if experiment.training.nesterov and not experiment.training.momentum:
         raise NoEffect("training.nesterov", "without training.momentum")
+    if (experiment.training.micro_batch_size or 0) >= experiment.training.batch_size:
+        raise NoEffect("training.micro_batch_size", "unless training.batch_size is larger")
     _check_stragglers(experiment)
 
 

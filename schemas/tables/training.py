@@ -20,7 +20,7 @@ ENGINES_WITH_LANES = ("jax",)
 class TrainingTable(PlanTable):
     """The local training of a client."""
 
-    newer = ("steps", "save")
+    newer = ("steps", "save", "micro_batch_size")
 
     #: The training engine. tensorflow: each thread trains one client at a time. jax: one step
     #: trains several clients together, at most as many as the key ``lanes`` says. auto: fluffle run
@@ -42,6 +42,10 @@ class TrainingTable(PlanTable):
     steps: int | None = Field(None, ge=1, le=2**31 - 1)
     #: The number of examples in an optimizer step. The last batch of an epoch may be smaller.
     batch_size: int = Field(32, ge=1, le=2**31)
+    #: Gradient accumulation: at most so many examples go through the model at once. Their
+    #: gradients add up to that of the whole batch, so this saves memory, and the steps stay the
+    #: same. Batch normalisation sees only these examples. Default: batch_size.
+    micro_batch_size: int | None = Field(None, ge=1, le=2**30)
     #: The clients' optimizer: sgd, adam, or the name of any other optimizer of Keras, or of
     #: torch.optim for a TorchTask. With Keras, sgd and adam are compiled into the training loop.
     optimizer: str = "adam"

@@ -23,6 +23,7 @@ OF_TURN: ContextVar[TrainingTable | None] = ContextVar("training", default=None)
 _FOR_THE_TASK = (
     *("epochs", "batch_size", "optimizer", "learning_rate", "momentum", "nesterov"),
     *("optimizer_parameters", "optimizer_state", "local_schedule", "version_schedule"),
+    "micro_batch_size",
 )
 
 

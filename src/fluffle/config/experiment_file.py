@@ -59,6 +59,8 @@ _OTHER_NAMES = {
     "epochs": "local_epochs num_epochs local_ep",
     "sampling_rate": "fraction_fit fraction_train client_fraction frac participation_rate",
     "batch_size": "bs local_bs batch",
+    "micro_batch_size": "gradient_accumulation_steps accumulate_grad_batches accumulation_steps"
+    " gradient_accumulation",
     "quorum": "buffer_size min_fit_clients min_train_nodes",
 }
 _ELSEWHERE = {other: key for key, names in _OTHER_NAMES.items() for other in names.split()}

@@ -29,6 +29,7 @@ from fluffle.worker.keras_internals import clear_losses, learning_rate_of
 from fluffle.worker.tasks.keras.weighting import along
 from fluffle.worker.training.algorithms import registry as algorithms
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
+from fluffle.worker.training.keras.micro_batches import divisor_of
 from fluffle.worker.training.keras.optimizers import build, of_keras
 from fluffle.worker.training.phases import Stage
 
@@ -74,6 +75,7 @@ class Program:
         self._preprocess = preprocess
         self._algorithm = algorithm
         self._stages = stages
+        self._micro = table.micro_batch_size
         self._optimizer = optimizer = of_keras(table)
         #: For each of the optimizer's variables that starts as a copy of a parameter, the position
         #: of this parameter.
@@ -161,9 +163,7 @@ class Program:
         def one(weights: Values, others: Values, layout: Layout, data: Any) -> Any:
             def step(carry: Any, taken: StepExamples) -> Any:
                 others, sums = carry
-                (_, (others, _)), gradients = jax.value_and_grad(self._forward, has_aux=True)(
-                    weights, others, self._zero, taken, training=True
-                )
+                (_, (others, _)), gradients = self._gradients(weights, others, self._zero, taken)
                 sums = [total + g * taken.count for total, g in zip(sums, gradients, strict=True)]
                 return others, sums
 
@@ -257,8 +257,8 @@ class Program:
 
         asked: as in ``_loss``.
         """
-        (loss, (others, new)), found = jax.value_and_grad(self._forward, has_aux=True)(
-            carry.weights, carry.others, carry.metrics, taken, training=True, asked=asked
+        (loss, (others, new)), found = self._gradients(
+            carry.weights, carry.others, carry.metrics, taken, asked
         )
         gradients: Sequence[Any] = [None if i in stage.still else g for i, g in enumerate(found)]
         context = self._context(taken.mask, *asked)
@@ -273,6 +273,40 @@ class Program:
         metrics = [jnp.where(measured, a, b) for a, b in zip(new, carry.metrics, strict=True)]
         total = carry.loss + jnp.where(measured, loss * taken.count, 0.0)
         return Carry(list(weights), others, metrics, total, list(slots))
+
+    def _gradients(
+        self,
+        weights: Values,
+        others: Values,
+        metrics: Values,
+        taken: StepExamples,
+        asked: Any = None,
+    ) -> Any:
+        """Returns the result of ``_loss`` for a whole batch, and its gradients."""
+        forward = partial(self._forward, training=True, asked=asked)
+        differentiate = jax.value_and_grad(forward, has_aux=True)
+        if self._micro is None:
+            return differentiate(weights, others, metrics, taken)
+
+        def add(carry: Any, indices: Any) -> Any:
+            state, sums = carry
+            part = StepExamples(taken.data, indices, None, len(indices))
+            (loss, (*state, divisor)), gradients = differentiate(weights, *state, part)
+            weight = len(indices) if divisor is None else divisor
+            terms = zip(sums, (1.0, loss, *gradients), strict=True)
+            return (state, [total + (weight * term) for total, term in terms]), None
+
+        zeros = [jnp.zeros(()), jnp.zeros(()), *(jnp.zeros(w.shape) for w in weights)]
+        carry = [others, metrics], zeros
+        rest = len(taken.indices) % self._micro
+        if rest:
+            carry, _ = add(carry, taken.indices[:rest])
+        if rest < len(taken.indices):
+            carry, _ = jax.lax.scan(add, carry, taken.indices[rest:].reshape(-1, self._micro))
+        state, (total, *sums) = carry
+        loss, *gradients = (one / jnp.where(total == 0, 1, total) for one in sums)
+        pairs = zip(gradients, weights, strict=True)
+        return (loss, state), [gradient.astype(weight.dtype) for gradient, weight in pairs]
 
     def _forward(self, *inputs: Any, training: bool, asked: Any = None) -> Any:
         """Returns the result of ``_loss``, in the form that is fastest on this device."""
@@ -290,7 +324,8 @@ class Program:
         metrics: Values,
         taken: StepExamples,
     ) -> Any:
-        """Returns the loss of a batch, and the new values of (others, metrics).
+        """Returns the loss of a batch, and the new values of (others, metrics). In a training with
+        micro batches, the result of ``divisor_of`` follows these two.
 
         asked: the initial weights and ``given``, for the algorithm's loss. If it is None, the
         task's loss is used.
@@ -311,7 +346,8 @@ class Program:
         # add_loss() and from activity regularizers.
         with keras.StatelessScope(state_mapping=held, collect_losses=True) as scope:
             base, given = asked or ([], {})
-            context = self._context(mask, base, given, training)
+            divisors = [None] if training and self._micro else []
+            context = self._context(mask, base, given, training, divisors)
             batch = Batch(x, y, of_loss)
             loss = (
                 context.task_loss(batch)
@@ -320,13 +356,20 @@ class Program:
             )
         after = [scope.get_current_value(v) for v in self._others]
         counted = [scope.get_current_value(v) for v in self._metrics]
-        return jnp.asarray(loss, jnp.float32), (after, counted)
+        return jnp.asarray(loss, jnp.float32), (after, counted, *divisors)
 
     def _context(
-        self, mask: Any, base: Values, given: Mapping[str, Values], training: bool = True
+        self,
+        mask: Any,
+        base: Values,
+        given: Mapping[str, Values],
+        training: bool = True,
+        divisors: Values | None = None,
     ) -> Context:
         """Returns the context for computing with a batch. The caller uses it inside a scope that
         has the lane's values.
+
+        divisors: if it has an entry, the task's loss puts its divisor there.
         """
         counts = None if mask is None else mask.astype(jnp.float32)
 
@@ -334,6 +377,8 @@ class Program:
             x, y, weight = batch
             of_steps = along(weight, predicted)
             loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)
+            if divisors:
+                divisors[0] = divisor_of(self._model, y, predicted, of_steps)
             self._model.compute_metrics(x, y, predicted, along(counts, predicted))
             return loss
 

@@ -17,6 +17,7 @@ from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.data.structure import mapped
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.keras.losses import ignores_class
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.training.algorithms.base import Algorithm
 from fluffle.worker.training.keras.building import BUILDING
@@ -138,7 +139,7 @@ def steps_plainly(table: TrainingTable, algorithm: Algorithm, model: keras.Model
     plain = Algorithm
     return (
         table.optimizer.lower() == "sgd"
-        and not (table.momentum or table.optimizer_parameters)
+        and not (table.momentum or table.optimizer_parameters or table.micro_batch_size)
         and (own.loss, own.gradients, own.phases) == (plain.loss, plain.gradients, plain.phases)
         and all(v.constraint is None for v in model.trainable_variables)
         and not _convolves(model)
@@ -186,4 +187,7 @@ def _adds_losses(task: Task, model: keras.Model) -> bool:
 
 
 def _is_mean(loss: Any) -> bool:
-    return not isinstance(loss, keras.losses.Loss) or loss.reduction == "sum_over_batch_size"
+    """Returns whether the loss divides by the examples. With ``ignore_class``, it does not."""
+    if not isinstance(loss, keras.losses.Loss):
+        return True
+    return loss.reduction == "sum_over_batch_size" and not ignores_class(loss)

@@ -82,7 +82,7 @@ class JaxTrainer(KerasTrainer):
         self._others = [*values, *self._generators, *carried]
         self._carried = [np.zeros(v.shape, v.dtype) for v in carried]
         own_loss = type(self._algorithm).loss is not Algorithm.loss
-        may_pad = self._whole is None and not own_loss
+        may_pad = self._whole is None and not (own_loss or self._micro)
         self._padded = may_pad and decides_alone(self.task, self._model)
         dtypes = [v.dtype for v in self._generators]
         self._drawing = Drawing(plan.training, dtypes, self._whole, self._padded)

@@ -91,6 +91,7 @@ def try_out(
     from fluffle.worker.engines.tensorflow.gradients import gradients_of
     from fluffle.worker.engines.tensorflow.own_step import NO_STREAM
     from fluffle.worker.training.keras.building import new_model
+    from fluffle.worker.training.keras.micro_batches import check_losses, divisor_of
     from fluffle.worker.training.keras.over_all import try_metrics
     from fluffle.worker.training.keras.variables import (
         check_model,
@@ -144,6 +145,9 @@ def try_out(
                 ) from error
         if part == "dataset":
             gradients_of(tape, loss, parameters)
+            if experiment is not None and experiment.training.micro_batch_size:
+                check_losses(model, batch_of(model))
+                divisor_of(model, y, predicted, None)
             _check_weights(task, model, examples, (x, y, predicted))
         check_numbers(task, model, part, _loss_and_gradients)
     has_test = "test" in parts

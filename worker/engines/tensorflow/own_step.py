@@ -61,7 +61,8 @@ class OwnStepTrainer(Trainer):
                     "train_step() computes them. Remove this setting, or the model's own "
                     "train_step()."
                 )
-            for key in ("steps", "optimizer_state", "local_schedule", "version_schedule"):
+            schedules = ("local_schedule", "version_schedule")
+            for key in ("steps", "micro_batch_size", "optimizer_state", *schedules):
                 if getattr(plan.training, key) not in (None, "reset"):
                     raise UserError(
                         f"training.{key} cannot be used with a model's own train_step(). Remove "

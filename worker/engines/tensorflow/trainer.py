@@ -31,6 +31,7 @@ from fluffle.worker.engines.tensorflow.gpu_batches import batches_for
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution, xla_obstacle
 from fluffle.worker.engines.tensorflow.gradients import LossScaled, gradients_of
 from fluffle.worker.engines.tensorflow.internals import call_unchecked
+from fluffle.worker.engines.tensorflow.micro_batches import accumulated
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
 from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
@@ -43,6 +44,7 @@ from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, watched
 from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.local_state import forget
+from fluffle.worker.training.keras.micro_batches import divisor_of
 from fluffle.worker.training.keras.over_all import Predicted, outputs_of
 from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import has_own, tables_of, weights_of
@@ -78,6 +80,8 @@ class Trainer(KerasTrainer):
         self._measuring: dict[str, tuple[Any, AnyExecution]] = {}
         #: Whether the step that is being traced counts in the metrics.
         self._measured = False
+        #: With micro batches: what the loss that was traced last divides by.
+        self._divisor: Any = None
         self._values = ValuesOfTurn(self._parameters)
         self._context = Context(
             self._parameters,
@@ -334,13 +338,32 @@ class Trainer(KerasTrainer):
         """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
         values = [v.value for v in stage.trained(self._parameters)]
         self._measured, optimizer = measured, self._local_optimizer
-        with tf.GradientTape(watch_accessed_variables=False) as tape:
-            tape.watch(values)
-            loss = self._trying(lambda: self._algorithm.loss(self._model, batch, self._context))
-            target = optimizer.scaled(loss)
+
+        def differentiate(part: Batch) -> tuple[Any, list[Any]]:
+            with tf.GradientTape(watch_accessed_variables=False) as tape:
+                tape.watch(values)
+                loss = self._trying(lambda: self._algorithm.loss(self._model, part, self._context))
+                target = optimizer.scaled(loss)
+            return loss, gradients_of(tape, target, values)
+
+        loss, gradients = self._of_whole(batch, differentiate)
         with stage.untrained_have_no_gradient():
-            optimizer.apply(stage.spread(gradients_of(tape, target, values), len(self._parameters)))
+            optimizer.apply(stage.spread(gradients, len(self._parameters)))
         return loss
+
+    def _of_whole(
+        self, batch: Batch, differentiate: Callable[[Batch], tuple[Any, list[Any]]]
+    ) -> tuple[Any, list[Any]]:
+        """Returns the loss and the gradients of a batch, from its micro batches if it has any."""
+        if self._micro is None:
+            return differentiate(batch)
+
+        def with_divisor(part: Batch) -> tuple[Any, list[Any], Any]:
+            self._divisor = None
+            loss, gradients = differentiate(part)
+            return loss, gradients, self._divisor
+
+        return accumulated(with_divisor, batch, self._micro)
 
     def _train_graph(self, early: list[AnyExecution], last: AnyExecution) -> Callable[..., Any]:
         stages = self._stages
@@ -440,6 +463,8 @@ class Trainer(KerasTrainer):
         x, y, weight = batch
         of_steps = along(weight, predicted)
         loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)
+        if self._micro and training:
+            self._divisor = divisor_of(self._model, y, predicted, of_steps)
         if self._measured:
             self._model.compute_metrics(x, y, predicted)
         return loss
@@ -464,12 +489,15 @@ class Trainer(KerasTrainer):
             values = [v.value for v in self._parameters]
             sums = [tf.Variable(tf.zeros(v.shape, v.dtype), trainable=False) for v in values]
 
-            def step(batch: Any) -> Any:
-                taken = self._batch(examples, batch)
+            def differentiate(part: Batch) -> tuple[Any, list[Any]]:
                 with tf.GradientTape(watch_accessed_variables=False) as tape:
                     tape.watch(values)
-                    loss = self._loss(taken, training=True)
-                for total, found in zip(sums, tape.gradient(loss, values), strict=True):
+                    loss = self._loss(part, training=True)
+                return loss, tape.gradient(loss, values)
+
+            def step(batch: Any) -> Any:
+                loss, gradients = self._of_whole(self._batch(examples, batch), differentiate)
+                for total, found in zip(sums, gradients, strict=True):
                     if found is not None:
                         size = tf.cast(size_of(batch), total.dtype)
                         total.assign_add(tf.convert_to_tensor(found) * size)

@@ -62,6 +62,7 @@ class _Trial:
         self._objective = trainer.objective
         self._part = part
         self._training = training
+        self._has_gradients = training
         self._reset = reset
         self._indices = trial_indices(trainer, part, training)
         # What the newest batch has shown about its labels.
@@ -94,7 +95,10 @@ class _Trial:
         self._reset()
         self._objective.findings = Findings(way, divides=True)
         batches = trainer.batches(self._part, way)
-        with seeded((trainer.plan.seed + draw) % 2**32), torch.set_grad_enabled(self._training):
+        with (
+            seeded((trainer.plan.seed + draw) % 2**32),
+            torch.set_grad_enabled(self._has_gradients),
+        ):
             batch = batches.take(indices)
             if self._training:
                 batch = batch._replace(x=trainer.task.augment(batch.x))
@@ -132,6 +136,9 @@ class _Trial:
     def _with_divisor(self, found: Findings) -> Findings:
         """With each example twice, a mean has twice the divisor, and a sum twice the value."""
         half = self._indices[: len(self._indices) // 2]
+        if not len(half) and self._training and self._trainer.plan.training.micro_batch_size:
+            half = self._indices  # the gradient depends on the answer
+            self._has_gradients = False  # then two examples need less memory than a training of one
         with suppress(Exception):  # the code may take only whole batches
             if len(half):
                 loss, divisor = self._run(found.way, half)

@@ -290,18 +290,31 @@ class Objective:
             return None
         return Targets(y, self.ignored)
 
+    @property
+    def _reduction(self) -> str | None:
+        return None if self.has_own_loss else getattr(self._loss, "reduction", "mean")
+
+    @property
+    def adds_up(self) -> bool:
+        """Whether the loss is a sum over the examples of a batch, and not a mean."""
+        return self.findings.sums or self._reduction == "sum"
+
+    def divisor_of(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> float:
+        """Returns how much the batch whose loss was computed last counts in a mean."""
+        targets = self._targets(self._fitted(batch.y, self.outputs))
+        return float(self._mean_loss(loss.detach(), targets, size).weight)
+
     def _mean_loss(self, loss: torch.Tensor, targets: Targets | None, size: int) -> Mean:
         """Weighs the loss with the number by which it has divided, so that batch sizes change no
         mean. A sum becomes a mean over the examples.
         """
-        reduction = None if self.has_own_loss else getattr(self._loss, "reduction", "mean")
-        if self.findings.sums or reduction == "sum":
+        if self.adds_up:
             return Mean(loss / size, size)
         if self.divisor is not None:
             return Mean(loss, self.divisor)
         if targets is None:
             return Mean(loss, size)
-        if self.takes_classes and reduction == "mean":
+        if self.takes_classes and self._reduction == "mean":
             return Mean(loss, targets.divisor(getattr(self._loss, "weight", None)))
         # Without targets, the loss may be 0 / 0.
         return Mean(loss, size * (targets.counted().any() | ~loss.isnan()))

@@ -45,6 +45,12 @@ class LocalOptimizer:
         self._table = table
         self._parameters = [*parameters.values()]
         options = dict(table.optimizer_parameters or {})
+        if "gradient_accumulation_steps" in options:
+            raise UserError(
+                "training.optimizer_parameters.gradient_accumulation_steps is for Keras. To "
+                "accumulate gradients, set training.batch_size to the examples of a whole step, "
+                "and training.micro_batch_size to those that fit into memory."
+            )
         self._clips = _clips_in(options)
         self._keeps = table.optimizer_state == "keep"
         self._scales_loss = scales_loss
@@ -94,14 +100,27 @@ class LocalOptimizer:
 
     def step(self, loss: torch.Tensor, change: Change | None) -> None:
         """Compute the gradients of this loss, change and clip them, and update the weights."""
+        self.clear()
+        self.add_gradients(loss)
+        self.apply(change)
+
+    def clear(self) -> None:
+        """Remove the gradients of the last step."""
         for parameter in self._parameters:
             parameter.grad = None
-        if self._scaler is None:
-            loss.backward()
-        else:
-            self._scaler.scale(loss).backward()
+
+    def add_gradients(self, loss: torch.Tensor) -> None:
+        """Add the gradients of this loss to those of the step."""
+        (loss if self._scaler is None else self._scaler.scale(loss)).backward()
+
+    def apply(self, change: Change | None, factor: float = 1.0) -> None:
+        """Multiply the gradients by the factor, change and clip them, and update the weights."""
+        if self._scaler is not None:
             self._scaler.unscale_(self._inner)
         with torch.no_grad():
+            for parameter in self._parameters if factor != 1 else ():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(factor)
             if change is not None:
                 changed = change([parameter.grad for parameter in self._parameters])
                 for parameter, gradient in zip(self._parameters, changed, strict=True):

@@ -19,8 +19,8 @@ _MOST_CAUSES = 20
 #: apart. The first that fits is used.
 _REMEDIES = {
     r"(CUDA|HIP|MPS backend)( error:)? out of memory": (
-        "The card's memory is too small. Lower training.batch_size, use --slots 1, or set "
-        "mixed_precision."
+        "The card's memory is too small. Set a small training.micro_batch_size, use --slots 1, or "
+        "set mixed_precision."
     ),
     r"to numpy": "NumPy and scikit-learn cannot read a card's tensors: give them tensor.cpu().",
     r"device type for generator": (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -24,8 +25,9 @@ from fluffle.worker.engines.torch.findings import findings_of
 from fluffle.worker.engines.torch.frozen import keeping_frozen
 from fluffle.worker.engines.torch.means import Means
 from fluffle.worker.engines.torch.members import move_members
+from fluffle.worker.engines.torch.micro_batches import MicroBatches, Parts
 from fluffle.worker.engines.torch.objective import Objective, single_values_allowed
-from fluffle.worker.engines.torch.optimizers import LocalOptimizer
+from fluffle.worker.engines.torch.optimizers import Change, LocalOptimizer
 from fluffle.worker.engines.torch.order import Order
 from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.remedies import naming_remedies
@@ -70,6 +72,7 @@ class TorchTrainer(ModelTrainer):
         self._optimizer = LocalOptimizer(
             plan.training, named, scales_loss=self.task.mixed_precision == "float16"
         )
+        self._micro = MicroBatches(self.objective)
         _ = self._stages  # fail now if the phases of the algorithm do not fit
         self._examples: dict[tuple[str, Way], Batches] = {}
         #: The whole model that an evaluation has loaded, until something else is loaded.
@@ -120,9 +123,9 @@ class TorchTrainer(ModelTrainer):
         return trying(self.task, lambda: Order(self.task, self.plan.training.batch_size))
 
     def batch_size(self, training: bool) -> int:
-        """Returns the number of examples in a batch of a training or of an evaluation."""
+        """Returns how many examples the model gets at once in a training or an evaluation."""
         own = None if training else self.plan.evaluation.examples_at_once
-        return own or self.plan.training.batch_size
+        return own or self.plan.training.micro_batch_size or self.plan.training.batch_size
 
     def batches(self, part: str, way: Way = Way()) -> Batches:  # noqa: B008 it cannot change
         """Returns the examples of ``dataset()``, ``test()`` or ``validation()``."""
@@ -156,13 +159,13 @@ class TorchTrainer(ModelTrainer):
             """Returns whether the training was not stopped."""
             for still, chosen, is_last in self._epochs_of(indices, job, rng):
                 with self.weights.holding(still) if still else nullcontext():
-                    for size, batch in self._training_batches(batches, chosen):
+                    for parts in self._training_batches(batches, chosen):
                         if stop is not None and stop():
                             return False
-                        loss = self._step(batch, size, context)
-                        if is_last:
-                            means.add(self.objective.measured(batch, size, loss))
-                            self.objective.count(tally, batch, size, loss)
+                        for size, batch, loss in self._step(parts, context):
+                            if is_last:
+                                means.add(self.objective.measured(batch, size, loss))
+                                self.objective.count(tally, batch, size, loss)
             return True
 
         with seeded(int(rng.integers(2**63))), torch.enable_grad():
@@ -193,21 +196,67 @@ class TorchTrainer(ModelTrainer):
             yield last.still, self.order.epoch(indices, rng), False
         yield last.still, self.order.epoch(indices, rng)[:of_last], True
 
-    def _training_batches(
-        self, batches: Batches, indices: Indices
-    ) -> Iterator[tuple[int, TorchBatch]]:
-        for size, batch in batches.of(indices, self.plan.training.batch_size):
-            x = self.task.augment(batch.x)
-            yield size, batch if x is batch.x else batch._replace(x=x)
+    def _training_batches(self, batches: Batches, indices: Indices) -> Iterator[Parts]:
+        """Yields the batch of each step, as a list of its micro batches."""
+        whole = self.plan.training.batch_size
+        micro = self.plan.training.micro_batch_size
+        if micro is None:
+            yield from ([self._augmented(*one)] for one in batches.of(indices, whole))
+            return
+        for start in range(0, len(indices), whole):
+            chosen = indices[start : start + whole]
+            yield [self._augmented(*one) for one in batches.of(chosen, micro)]
 
-    def _step(self, batch: Any, size: int, context: Context) -> torch.Tensor:
-        """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
-        with self.allowing(size), self.objective.precision():
-            loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
+    def _augmented(self, size: int, batch: TorchBatch) -> tuple[int, TorchBatch]:
+        x = self.task.augment(batch.x)
+        return size, batch if x is batch.x else batch._replace(x=x)
+
+    def _step(
+        self, parts: Parts, context: Context
+    ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
+        """Apply one step of the optimizer. Yields each micro batch with the algorithm's loss."""
         changes = type(self._algorithm).gradients is not Algorithm.gradients
-        self._optimizer.step(loss, partial(self._changed, context) if changes else None)
+        change = partial(self._changed, context) if changes else None
+        if len(parts) > 1:
+            yield from self._step_in_parts(parts, context, change)
+        else:
+            size, batch = parts[0]
+            loss = self._loss_of_algorithm(batch, size, context)
+            self._optimizer.step(loss, change)
+            yield size, batch, loss
         self.objective.steps += 1
-        return loss
+
+    def _step_in_parts(
+        self, parts: Parts, context: Context, change: Change | None
+    ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
+        micro = self._micro
+        task_loss = context.loss_of
+
+        def weighed(batch: Any, predicted: Any) -> torch.Tensor:
+            return micro.weighed(batch, task_loss(batch, predicted))
+
+        context = replace(context, loss_of=weighed)
+        # A correction afterwards would also change the gradient of an algorithm's own terms.
+        has_terms = type(self._algorithm).loss is not Algorithm.loss
+        self._optimizer.clear()
+        for size, batch in micro.of(parts, self._divisor_of(parts) if has_terms else 0.0):
+            loss = self._loss_of_algorithm(batch, size, context)
+            micro.backward(loss, self._optimizer.add_gradients)
+            yield size, batch, loss
+        self._optimizer.apply(change, 1.0 if has_terms else micro.correction)
+
+    def _divisor_of(self, parts: Parts) -> float:
+        """Returns by what the task's loss of the whole batch divides. This costs a forward pass."""
+        total = 0.0
+        with torch.no_grad(), self.weights.holding(frozenset(range(len(self.weights.spec)))):
+            for size, batch in parts:
+                with self.allowing(size):
+                    total += self.objective.divisor_of(batch, size, self.loss_of(batch))
+        return total
+
+    def _loss_of_algorithm(self, batch: Any, size: int, context: Context) -> torch.Tensor:
+        with self.allowing(size), self.objective.precision():
+            return self._trying(partial(self._algorithm.loss, self.model, batch, context))
 
     def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
         return self._trying(partial(self._algorithm.gradients, gradients, context))
@@ -245,11 +294,17 @@ class TorchTrainer(ModelTrainer):
         rng = job.streams(self.plan.seed).generator("gradient")
         batches = self.prepared("dataset", training=True)
 
+        micro = self._micro
+
         def add_gradients() -> None:
-            for size, batch in self._training_batches(batches, indices):
-                with self.allowing(size):
-                    loss = self.loss_of(batch)
-                (loss * (size / len(indices))).backward()
+            for parts in self._training_batches(batches, indices):
+                share = sum(size for size, _ in parts) / len(indices)
+                is_whole = len(parts) == 1
+                for size, batch in micro.of(parts, 0.0 if is_whole else self._divisor_of(parts)):
+                    with self.allowing(size):
+                        loss = self.loss_of(batch)
+                    weighed = loss if is_whole else micro.weighed(batch, loss)
+                    micro.backward(weighed * share, torch.Tensor.backward)
 
         with seeded(int(rng.integers(2**63))), torch.enable_grad():
             self._load(self._checked(whole), training=True)

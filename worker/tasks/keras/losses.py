@@ -104,6 +104,14 @@ def is_crossentropy(loss: LossOrMetric) -> bool:
     return "crossentropy" in _kind(loss) or is_binary(loss)
 
 
+def ignores_class(loss: keras.Loss) -> bool:
+    """Returns whether the loss leaves out the targets of one class, such as padding."""
+    import keras
+
+    is_sparse = isinstance(loss, keras.losses.SparseCategoricalCrossentropy)
+    return is_sparse and loss.get_config().get("ignore_class") is not None
+
+
 def is_binary(loss: LossOrMetric) -> bool:
     """Returns whether this is a cross-entropy of yes-or-no labels."""
     return re.search("binary(focal)?crossentropy|^bce$", _kind(loss)) is not None

@@ -14,6 +14,7 @@ from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.keras.losses import metrics_over_all
 from fluffle.worker.training.keras.building import new_model, seeded
 from fluffle.worker.training.keras.local_state import fixed_batch, read_statistics
+from fluffle.worker.training.keras.micro_batches import check_losses
 from fluffle.worker.training.keras.over_all import Predicted, batches_of, measure_over_all
 from fluffle.worker.training.keras.variables import (
     check_model,
@@ -42,6 +43,9 @@ class KerasTrainer(ModelTrainer):
         self._parameters = parameters_of(model)
         self._generators = generators_of(model)
         self._whole = fixed_batch(model, plan.training.batch_size)
+        self._micro = plan.training.micro_batch_size
+        if self._micro:
+            check_losses(model, self._whole)
         self._spec = spec(payload(model))
         check_travels(model, self._travel, self._copies)
 

@@ -1,0 +1,69 @@
+"""Computes the gradient of a batch in micro batches. Only one has its activations in memory.
+
+With n_i of the n examples in micro batch i, a mean over the examples is the sum of n_i / n times
+the means. If the task's loss divides by d_i instead, such as a number of tokens, its gradient gets
+the further factor (d_i / n_i) / (d / n). An algorithm's own terms do not get this factor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+
+from fluffle.worker.engines.torch.batches import TorchBatch
+from fluffle.worker.engines.torch.objective import Objective
+
+#: Micro batches, each after its number of examples.
+Parts = Sequence[tuple[int, TorchBatch]]
+
+
+class MicroBatches:
+    """Weighs the micro batches of one batch after the other."""
+
+    def __init__(self, objective: Objective) -> None:
+        self._objective = objective
+        self._size = self._examples = self._left = 0
+        #: d / n. If d is not known in advance, the value of the first micro batch with targets.
+        self._usual = 0.0
+        self._sum = 0.0
+
+    def of(self, parts: Parts, divisor: float = 0.0) -> Iterator[tuple[int, TorchBatch]]:
+        """Yields the parts. divisor: d, or 0 if ``correction`` will be applied instead."""
+        self._examples = self._left = sum(size for size, _ in parts)
+        self._usual = divisor / self._examples
+        self._sum = 0.0
+        for self._size, batch in parts:
+            self._left -= self._size
+            yield self._size, batch
+
+    @property
+    def share(self) -> float:
+        """n_i / n of the present micro batch."""
+        return self._size / self._examples
+
+    def weighed(self, batch: TorchBatch, loss: torch.Tensor) -> torch.Tensor:
+        """Returns the task's loss of the present micro batch, with the factor in its gradient."""
+        if self._objective.adds_up:
+            factor = 1 / self.share
+        elif divisor := self._objective.divisor_of(batch, self._size, loss):
+            self._usual = self._usual or divisor / self._size
+            factor = divisor / self._size / self._usual
+        elif self._usual or self._left:
+            return loss.detach()  # it may be 0 / 0
+        else:
+            factor = 1 / self.share  # the whole batch has no targets
+        if loss.requires_grad:
+            loss.register_hook(lambda gradient: gradient * factor)
+        self._sum += factor * self.share
+        return loss
+
+    def backward(self, loss: torch.Tensor, of_loss: Callable[[torch.Tensor], None]) -> None:
+        """Add the gradient of the present micro batch. of_loss: computes a loss's gradient."""
+        if loss.requires_grad:
+            of_loss(loss * self.share)
+
+    @property
+    def correction(self) -> float:
+        """The factor for the sum of the gradients, if d was not known in advance."""
+        return 1.0 if self._objective.adds_up or not self._sum else 1 / self._sum
