@@ -54,7 +54,10 @@ nav:
       - Stop and continue a simulation: checkpoints.md
       - Many cores, cards and machines: clusters.md
       - Data and partitions: data.md
-      - Strategies and algorithms: strategies.md
+      - Strategies: strategies.md
+      - Client algorithms: algorithms.md
+      - Send less: sending.md
+      - Clients of different size: submodels.md
       - Write a method: own-method.md
       - Engines and GPUs: engines.md
   - Your own:

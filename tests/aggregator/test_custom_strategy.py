@@ -14,7 +14,7 @@ from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, Tensors, UserError
 from tests.docs import example
 
-GOOD = example("docs/strategies.md", "class HalfLife(Strategy)")
+GOOD = example("docs/own-method.md", "class HalfLife(Strategy)")
 WEIGHTS: Tensors = {"trainable/0": np.ones(3, np.float32), "non_trainable/0": np.ones(2)}
 
 

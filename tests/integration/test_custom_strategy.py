@@ -1,4 +1,4 @@
-"""The strategy of docs/strategies.md, from a file beside an experiment, in real processes."""
+"""The strategy of docs/own-method.md, from a file beside an experiment, in real processes."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ def own(tmp_path: Path) -> Path:
     """An experiment file in a folder of its own, with the strategy of the documentation."""
     folder = tmp_path / "mine"
     folder.mkdir()
-    code = example("docs/strategies.md", "class HalfLife(Strategy)")
+    code = example("docs/own-method.md", "class HalfLife(Strategy)")
     (folder / "halflife.py").write_text(code)
-    aggregation = example("docs/strategies.md", "halflife.py:HalfLife").replace(
+    aggregation = example("docs/own-method.md", "halflife.py:HalfLife").replace(
         "quorum = 3", "quorum = 3\nkeep_updates = true"
     )
     (folder / "experiment.toml").write_text(EXPERIMENT + aggregation)

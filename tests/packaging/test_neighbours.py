@@ -62,7 +62,7 @@ def test_a_task_and_a_strategy_among_them_run(installed: Environment, folder: Pa
     run(installed.python, "-m", "fluffle", "init", "first", cwd=folder.parent)
     first = folder.parent / "first"
     neighbours = f"import {', '.join(ROOMS)}\nassert worker.WHOSE == schemas.WHOSE\n"
-    task, strategy = first / "my_task.py", example("docs/strategies.md", "class HalfLife(Strategy)")
+    task, strategy = first / "my_task.py", example("docs/own-method.md", "class HalfLife(Strategy)")
     task.write_text(task.read_text() + neighbours)
     (first / "halflife.py").write_text(strategy + neighbours)
     shutil.copytree(folder, first, dirs_exist_ok=True)

@@ -155,7 +155,7 @@ def _say_what_travels_for_nothing(model: keras.Model) -> None:
     how = short[0] if short else "[weights]"
     log.warning(
         f"each model and each update contains {human_bytes(wasted)} of weights that are not "
-        f"trained. To send only the trained weights, set {how} (docs/strategies.md)"
+        f"trained. To send only the trained weights, set {how} (docs/sending.md)"
     )
 
 
