@@ -34,7 +34,12 @@ from fluffle.schemas.table import (
     Table,
     idle_keys,
 )
-from fluffle.schemas.tables.aggregation import DEADLINE_S, Aggregation, with_defaults
+from fluffle.schemas.tables.aggregation import (
+    DEADLINE_S,
+    Aggregation,
+    CustomParameters,
+    with_defaults,
+)
 from fluffle.schemas.tables.data import VALIDATION, PartitionTable, TaskTable
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.participation import LONGEST_TURN_S, ParticipationTable
@@ -188,6 +193,8 @@ class Experiment(Table):
     @property
     def keeps_models(self) -> bool:
         """Whether the clients' states may contain personal models."""
+        if isinstance(self.aggregation, CustomParameters) and self.training.keep_state:
+            return True  # clients keep what their submodels lack
         return self.keeps_weights or self.training.algorithm not in (None, "fedprox", "moon")
 
     @property

@@ -25,6 +25,8 @@ from fluffle.schemas.tensors import FROZEN, Tensors
 Submodel = dict[str, tuple[Any, ...]]
 _Runs = list[tuple[int, int]]
 
+#: In a client's state, the prefix of the tensors that its submodel lacks.
+OWN = "outside_submodel/"
 #: The text must fit into a message's head, beside an update's metrics.
 MAX_CHARACTERS = 50_000
 _MAX_JSON_BYTES = 4 * MIB

@@ -9,10 +9,12 @@ import numpy as np
 import pytest
 
 import fluffle as fl
+from fluffle.results.export import export
 from tests.methods.page import save_files
 
 torch = pytest.importorskip("torch")
 peft = pytest.importorskip("peft")
+load_file = pytest.importorskip("safetensors.numpy").load_file
 nn = torch.nn
 pytestmark = pytest.mark.filterwarnings("ignore:100% of the examples")
 
@@ -42,6 +44,11 @@ class Chain(fl.TorchTask):
 
     def client_indices(self, client):
         return np.arange(20, dtype="int32") + 20 * int(client)
+
+
+class Direct(fl.Algorithm):
+    def loss(self, model, batch, context):
+        return nn.functional.cross_entropy(model(batch.x), batch.y)
 
 
 class Sigmoid(Chain):
@@ -130,6 +137,39 @@ def test_a_model_in_which_zeros_are_no_narrow_model_is_refused(tmp_path: Path) -
     own = {"aggregation.parameters": {"widths": [0.5]}, "strategy": "fedrolex.py:FedRolex"}
     with pytest.raises(fl.UserError, match="do not act like a narrow model"):
         run(tmp_path, "Sigmoid", 1, **own, **ROUNDS)
+
+
+def test_clients_without_weights_continue_their_own_models(tmp_path: Path) -> None:
+    # Without a pull, FedProto's clients train alone.
+    own = {"strategy": "fedproto.py:Server", "algorithm": "fedproto.py:Client"}
+    own |= {"aggregation.parameters": {"classes": 5, "features": 4}}
+    done = run(tmp_path, "Chain", 2, algorithm_parameters={"pull": 0.0}, **own, **ROUNDS)
+    layers = nn.Linear(5, 8), nn.ReLU(), nn.Linear(8, 4), nn.ReLU()
+    alone = nn.Sequential(*layers, nn.Linear(4, 5))
+    alone.load_state_dict(state_dict(done.weights(0)))
+    trained(trained(alone, 1), 1)
+    path = tmp_path / "own.safetensors"
+    export(done.folder, "safetensors", "last", path, client="1")
+    exported = {name: torch.tensor(array) for name, array in load_file(path).items()}
+    torch.testing.assert_close(exported, alone.state_dict(), atol=2e-5, rtol=0)
+    assert set(done.updates.bytes_down) == {5 * 4 * 4 + 5}
+
+
+def test_fedproto_learns_from_prototypes(tmp_path: Path) -> None:
+    how = {"out": tmp_path / "run", "clock": "virtual", "slots": 1, "progress": False}
+    done = fl.run(tmp_path / "fedproto.toml", **how)
+    history = done.history
+    assert history.personal_accuracy[10] > 0.85
+    assert history.train_distance[1] == 0  # there are no prototypes yet
+    assert history.train_distance[2] > 0
+    assert done.verify(replay=True)
+
+
+def test_a_loss_without_the_context_keeps_the_accuracy(tmp_path: Path) -> None:
+    own = run(tmp_path, "Chain", 2, algorithm="mine.py:Direct", **ROUNDS)
+    plain = run(tmp_path, "Chain", 2, out=tmp_path / "plain", **ROUNDS)
+    columns = ["train_accuracy", "train_loss", "loss"]
+    np.testing.assert_allclose(own.history[columns], plain.history[columns], rtol=1e-5)
 
 
 def adapter_of_rank(rank: int, whole: dict[str, Any]) -> tuple[Any, dict[str, Any]]:

@@ -13,14 +13,11 @@ from dataclasses import replace
 import numpy as np
 
 from fluffle.schemas import Tensors, UserError
-from fluffle.schemas.submodel import Submodel, cut, pasted
+from fluffle.schemas.submodel import OWN, Submodel, cut, pasted
 from fluffle.schemas.tensors import FROZEN, model_groups, not_finite
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.services.turn import Train
 from fluffle.worker.training.interface import LocalTrainer, TrainingResult
-
-#: The prefix of the client's own tensors in its state.
-_OWN = "outside_submodel/"
 
 
 def train_turn(
@@ -59,13 +56,13 @@ def train_turn(
         trained,
         tensors=_copied_from(trained.tensors, submodel),
         extra=trained.extra | _copied_from(trained.extra, replaced),
-        state=trained.state | {_OWN + name: trained.tensors[name] for name in own},
+        state=trained.state | {OWN + name: trained.tensors[name] for name in own},
     )
 
 
 def _own_tensors(names: list[str], state: Tensors, trainer: LocalTrainer) -> Tensors:
     """Returns these tensors as the client has kept them, or else as the task builds them."""
-    kept = {name: state[_OWN + name] for name in names if _OWN + name in state}
+    kept = {name: state[OWN + name] for name in names if OWN + name in state}
     first = trainer.initial() if len(kept) < len(names) else {}
     return {name: kept[name] if name in kept else first[name] for name in names}
 

@@ -61,6 +61,8 @@ class TrainingResult:
     extra: Tensors = field(default_factory=dict)
     #: The state that the client keeps for its next turn.
     state: Tensors = field(default_factory=dict)
+    #: What the algorithm has added up with ``Context.add``.
+    sums: Tensors = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

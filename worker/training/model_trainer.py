@@ -11,6 +11,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -267,8 +268,12 @@ class ModelTrainer(ABC):
         """
         personal = {} if self._travel is None else self._travel.personal(trained.tensors)
         tensors = self._outward(trained.tensors)
+        turn = replace(turn, sums=trained.sums)
         after = self._trying(lambda: self._algorithm.after(turn, tensors))
         check_names(after)
+        if taken := sorted(after.metrics.keys() & trained.metrics.keys()):
+            raise UserError(f"the task has the metric {taken[0]} too. Rename it in after().")
+        metrics = {**trained.metrics, **after.metrics}
         if after.keep and not self.plan.keeps_state and self.plan.training.keep_state is None:
             raise UserError(
                 "after() returned a state for the next turn, but this run does not keep states. "
@@ -280,7 +285,7 @@ class ModelTrainer(ABC):
         return TrainingResult(
             tensors,
             trained.examples,
-            trained.metrics | self._personal_metrics(turn.client, own, len(trained.metrics)),
+            metrics | self._personal_metrics(turn.client, own, len(metrics)),
             trained.seconds,
             extra=checked_extras(after.send, "after() returned", may_replace_weights=True),
             state=after.keep | trained.state | personal,

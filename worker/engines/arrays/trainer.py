@@ -254,7 +254,8 @@ class ArrayTrainer:
         """
         arrays = copied_arrays(local, "the weights that train() returned")
         if unknown := arrays.keys() - wanted.keys():
-            raise UserError(f"train() returned {sorted(unknown)[0]!r}, but {self._has(wanted)} not")
+            lacks = "weights() does not" if wanted is self._spec else "the turn's submodel lacks it"
+            raise UserError(f"train() returned {sorted(unknown)[0]!r}, but {lacks}")
         found = {}
         for name in model_groups(base):
             key = own_name(name)
@@ -272,13 +273,10 @@ class ArrayTrainer:
                 )
         return found
 
-    def _has(self, wanted: Spec) -> str:
-        return "weights() does" if wanted is self._spec else "the turn's submodel has it"
-
     def _as_declared(self, key: str, arrays: Tensors, wanted: Spec) -> Array:
         """Returns a trained array with the dtype that it has in ``weights()``."""
         if key not in arrays:
-            raise UserError(f"train() did not return {key!r}, but {self._has(wanted)}")
+            raise UserError(f"train() did not return {key!r}, but weights() does")
         array = arrays[key]
         dtype, shape = wanted[key]
         are_floats = is_float(array) and "float" in dtype

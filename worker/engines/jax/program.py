@@ -10,6 +10,7 @@ default.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
@@ -349,14 +350,24 @@ class Program:
             divisors = [None] if training and self._micro else []
             context = self._context(mask, base, given, training, divisors)
             batch = Batch(x, y, of_loss)
-            loss = (
-                context.task_loss(batch)
-                if asked is None
-                else self._trying(lambda: self._algorithm.loss(self._model, batch, context))
-            )
+            loss = context.task_loss(batch) if asked is None else self._own_loss(batch, context)
         after = [scope.get_current_value(v) for v in self._others]
         counted = [scope.get_current_value(v) for v in self._metrics]
         return jnp.asarray(loss, jnp.float32), (after, counted, *divisors)
+
+    def _own_loss(self, batch: Batch, context: Context) -> Any:
+        """Returns the algorithm's loss. Measures the batch, unless the algorithm has done so."""
+        measured: list[Batch] = []
+
+        def loss_of(batch: Batch, predicted: Any) -> Any:
+            measured.append(batch)
+            return context.loss_of(batch, predicted)
+
+        watched = replace(context, loss_of=loss_of)
+        loss = self._trying(lambda: self._algorithm.loss(self._model, batch, watched))
+        if not measured:
+            context.loss_of(batch, self._model(self._preprocess(batch.x), training=False))
+        return loss
 
     def _context(
         self,

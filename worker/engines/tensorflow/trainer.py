@@ -80,6 +80,8 @@ class Trainer(KerasTrainer):
         self._measuring: dict[str, tuple[Any, AnyExecution]] = {}
         #: Whether the step that is being traced counts in the metrics.
         self._measured = False
+        #: Whether the loss that was traced last has called ``_loss_of``, which measures the batch.
+        self._has_task_loss = False
         #: With micro batches: what the loss that was traced last divides by.
         self._divisor: Any = None
         self._values = ValuesOfTurn(self._parameters)
@@ -90,6 +92,7 @@ class Trainer(KerasTrainer):
             preprocess=self.task.preprocess,
             base_of=lambda: self._values.base,
             given=self._values.given,
+            add=self._values.add,
         )
 
     def _compile(self) -> None:
@@ -148,7 +151,9 @@ class Trainer(KerasTrainer):
         turn = self._turn(base, job, again)
         self._give(self._trying(lambda: self._algorithm.before(turn)), base)
         self._local_optimizer.begin(job)
+        self._values.take_sums()  # those of a stopped training, or of one in ``before``
         trained = self._train(self._whole_of(base, job.state), job)
+        trained.sums = self._values.take_sums()
         trained.state = self._local_optimizer.kept()
         ended = self._ended(turn, trained)
         ended.state |= again
@@ -340,10 +345,14 @@ class Trainer(KerasTrainer):
         self._measured, optimizer = measured, self._local_optimizer
 
         def differentiate(part: Batch) -> tuple[Any, list[Any]]:
+            self._has_task_loss = False
             with tf.GradientTape(watch_accessed_variables=False) as tape:
                 tape.watch(values)
                 loss = self._trying(lambda: self._algorithm.loss(self._model, part, self._context))
                 target = optimizer.scaled(loss)
+            # With a fixed batch size, a layer may have a state, which a further call would change.
+            if measured and not self._has_task_loss and self._whole is None:
+                self._loss(part, training=False)
             return loss, gradients_of(tape, target, values)
 
         loss, gradients = self._of_whole(batch, differentiate)
@@ -460,6 +469,7 @@ class Trainer(KerasTrainer):
 
     def _loss_of(self, batch: Batch, predicted: Any, training: bool = True) -> Any:
         """Returns the task's loss of the predictions, including regularisation."""
+        self._has_task_loss = True
         x, y, weight = batch
         of_steps = along(weight, predicted)
         loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)

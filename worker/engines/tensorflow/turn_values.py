@@ -5,20 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cached_property
 
+import numpy as np
 import tensorflow as tf
 
+from fluffle.schemas import Tensors
 from fluffle.worker.aliases import Tensor, Variable
-from fluffle.worker.training.algorithms.base import Given
+from fluffle.worker.training.algorithms.base import Given, check_shape
 
 
 class ValuesOfTurn:
-    """Holds the arrays that ``Algorithm.before`` returned, and the weights at the start of the
-    training.
+    """Holds the arrays that ``Algorithm.before`` returned, the weights at the start of the
+    training, and the sums of ``Context.add``.
     """
 
     def __init__(self, weights: Sequence[Variable]) -> None:
         self._weights = weights
         self._given: dict[str, list[Variable]] = {}
+        self._sums: dict[str, Variable] = {}
 
     @property
     def variables(self) -> list[Variable]:
@@ -44,6 +47,22 @@ class ValuesOfTurn:
                 self._given[name] = [_variable(array) for array in arrays]
             for variable, array in zip(self._given[name], arrays, strict=True):
                 variable.assign(array)
+
+    def add(self, name: str, value: Tensor) -> None:
+        """As ``Context.add``."""
+        value = tf.cast(value, tf.float32)
+        check_shape(name, value.shape, self._sums.get(name, value).shape)
+        if name not in self._sums:
+            with tf.init_scope():
+                self._sums[name] = _variable(tf.zeros(value.shape))
+        self._sums[name].assign_add(value, read_value=False)
+
+    def take_sums(self) -> Tensors:
+        """Returns the sums of ``add``, which then begin at 0 again."""
+        sums: Tensors = {name: np.array(total) for name, total in self._sums.items()}
+        for total in self._sums.values():
+            total.assign(tf.zeros_like(total))
+        return sums
 
     def begin(self) -> None:
         """Store the current weights as ``base`` for the next training."""

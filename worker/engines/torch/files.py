@@ -37,7 +37,7 @@ def model_with(plan: Plan, sent: Tensors, state: Tensors | None) -> nn.Module:
 def _loaded(plan: Plan, sent: Tensors, state: Tensors | None) -> tuple[nn.Module, Weights]:
     model, weights = _built(plan)
     if state is not None:
-        sent = own_model(plan, state) or sent
+        sent = own_model(plan, state, sent)
     whole = weights.travel.inward(sent, state)
     if wrong := misfit(spec(whole), weights.spec):
         raise ValueError(f"these weights do not fit the model of {plan.task.name}: {wrong}")

@@ -37,7 +37,7 @@ from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.registry import trying
 from fluffle.worker.tasks.torch.task import TorchTask, loading_of
-from fluffle.worker.training.algorithms.base import Algorithm, Context, Given
+from fluffle.worker.training.algorithms.base import Algorithm, Context, Given, check_shape
 from fluffle.worker.training.confusion import counted
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
@@ -77,6 +77,9 @@ class TorchTrainer(ModelTrainer):
         self._examples: dict[tuple[str, Way], Batches] = {}
         #: The whole model that an evaluation has loaded, until something else is loaded.
         self._evaluated: Tensors | None = None
+        #: Whether the present epoch counts in the metrics, and whether the algorithm's newest loss
+        #: has called ``Context.loss_of``.
+        self._measured = self._has_task_loss = False
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0, which depend only on the plan's seed."""
@@ -150,7 +153,8 @@ class TorchTrainer(ModelTrainer):
         whole = self._checked(whole)
         indices = self._indices_of(job.client)
         rng = job.streams(self.plan.seed).generator(purpose)
-        context = self._context(whole, given)
+        sums: dict[str, torch.Tensor] = {}
+        context = self._context(whole, given, sums)
         batches = self.prepared("dataset", training=True)
         means = Means()
         tally = self.objective.tally_of(self.objective.metrics.of_training)
@@ -158,6 +162,7 @@ class TorchTrainer(ModelTrainer):
         def run_epochs() -> bool:
             """Returns whether the training was not stopped."""
             for still, chosen, is_last in self._epochs_of(indices, job, rng):
+                self._measured = is_last
                 with self.weights.holding(still) if still else nullcontext():
                     for parts in self._training_batches(batches, chosen):
                         if stop is not None and stop():
@@ -178,7 +183,8 @@ class TorchTrainer(ModelTrainer):
         metrics = means.values() | of_all
         self._check_inputs("dataset", indices, metrics)
         state = self._optimizer.kept(purpose)
-        return TrainingResult(self.weights.read(), len(indices), metrics, state=state)
+        added = {name: array_of(total) for name, total in sums.items()}
+        return TrainingResult(self.weights.read(), len(indices), metrics, state=state, sums=added)
 
     def _epochs_of(
         self, indices: Indices, job: Job, rng: np.random.Generator
@@ -255,8 +261,15 @@ class TorchTrainer(ModelTrainer):
         return total
 
     def _loss_of_algorithm(self, batch: Any, size: int, context: Context) -> torch.Tensor:
+        self._has_task_loss = False
         with self.allowing(size), self.objective.precision():
-            return self._trying(partial(self._algorithm.loss, self.model, batch, context))
+            loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
+        if self._measured and not self._has_task_loss:  # the metrics need the batch's outputs
+            self.weights.set_mode(training=False)
+            with torch.no_grad():
+                self.loss_of(batch)
+            self.weights.set_mode(training=True)
+        return loss
 
     def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
         return self._trying(partial(self._algorithm.gradients, gradients, context))
@@ -265,7 +278,7 @@ class TorchTrainer(ModelTrainer):
         """Returns the context in which the model can train on a batch of this size."""
         return single_values_allowed(self.model) if size == 1 else nullcontext()
 
-    def _context(self, whole: Tensors, given: Given) -> Context:
+    def _context(self, whole: Tensors, given: Given, sums: dict[str, torch.Tensor]) -> Context:
         """Returns what the algorithm can use. Its arrays become tensors when it first asks."""
         arrays: dict[str | None, Sequence[Array]] = {None: group("trainable", whole)}
         arrays.update(given.items())
@@ -276,13 +289,23 @@ class TorchTrainer(ModelTrainer):
                 tensors[name] = tensors_on(device(), [*map(np.asarray, arrays[name])])
             return tensors[name]
 
+        def loss_of(batch: Any, predicted: Any) -> torch.Tensor:
+            self._has_task_loss = True
+            return self.objective.loss_of(batch, predicted)
+
+        def add(name: str, value: Any) -> None:
+            value = torch.as_tensor(value, dtype=torch.float32, device=device()).detach()
+            check_shape(name, value.shape, sums.get(name, value).shape)
+            sums[name] = sums.get(name, 0) + value
+
         return Context(
             self._parameters,
-            self.objective.loss_of,  # type: ignore[arg-type]
+            loss_of,
             predict=self.objective.predict,  # type: ignore[arg-type]
             preprocess=self.task.preprocess,
             base_of=lambda: tensors_of(None),
             given=tensors_of,
+            add=add,
         )
 
     def _gradient_at(self, whole: Tensors, job: Job) -> list[Array]:

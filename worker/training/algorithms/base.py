@@ -6,7 +6,7 @@ An algorithm is a small class, whose methods the trainer calls::
     phases(epochs)                     during tracing: which weights are trained, and when
     loss(model, batch, context)        in the graph, every step; by default the task's loss
     gradients(gradients, context)      in the graph, every step; by default unchanged
-    after(turn, local) ─> After        NumPy, once a turn: groups to send, and what is kept
+    after(turn, local) ─> After        NumPy, once a turn: what is sent, kept and reported
 
 This example is FedProx, with its additional term in the loss::
 
@@ -93,10 +93,24 @@ class Turn:
     version: int = 0
     #: If the turn has a submodel: the index of each of its tensors in the model's tensor.
     submodel: Submodel | None = None
+    #: In ``after``: what ``Context.add`` has added up in the local training, by name.
+    sums: Tensors = field(default_factory=dict)
 
 
 #: A function that makes a turn from its two functions ``local_training`` and ``full_gradient``.
 TurnOf = Callable[[Callable[..., Any], Callable[..., Any]], Turn]
+
+
+def _cannot_add(name: str, value: Tensor) -> None:
+    raise UserError("context.add does not work on JAX. Remove 'jax' from the algorithm's engines.")
+
+
+def check_shape(name: str, shape: Sequence[int | None], first: Sequence[int | None]) -> None:
+    """Raises: UserError unless a value of ``Context.add`` has the same known shape as the first."""
+    if None in shape or tuple(shape) != tuple(first):
+        raise UserError(
+            f"context.add needs the same shape for {name!r} in each batch. Sum over the examples."
+        )
 
 
 @dataclass(frozen=True)
@@ -117,6 +131,8 @@ class Context:
     base_of: Callable[[], Sequence[Tensor]]
     #: Returns the tensors that ``Algorithm.before`` returned under a name.
     given: Callable[[str], list[Tensor]]
+    #: ``add(name, value)`` adds a tensor of a fixed shape to ``turn.sums[name]``, for ``after``.
+    add: Callable[[str, Tensor], None] = _cannot_add
 
     @property
     def base(self) -> Sequence[Tensor]:
@@ -143,6 +159,8 @@ class After:
     send: Tensors = field(default_factory=dict)
     #: The tensors that the client keeps for its next turn.
     keep: Tensors = field(default_factory=dict)
+    #: Numbers that the update reports beside the training's own metrics.
+    metrics: Mapping[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         # The algorithm may use the same arrays for the next client.

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from fluffle.plugins.registry import ALGORITHM, blamed, guarded, source_of
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.submodel import OWN
 from fluffle.schemas.tables.algorithms import ALGORITHMS, Asks
 from fluffle.schemas.tables.training import ENGINE_NAMES, TrainingTable
 from fluffle.worker.training.algorithms.base import Algorithm
@@ -71,17 +72,18 @@ def algorithm_of(plan: Plan) -> Algorithm:
     return FedProx(mu) if mu else FedAvg()
 
 
-def own_model(plan: Plan, state: Tensors) -> Tensors:
-    """Returns the model that the algorithm keeps in a client's state. The result is empty if the
-    client only has personal weights. Raises: UserError if it has neither.
+def own_model(plan: Plan, state: Tensors, sent: Tensors) -> Tensors:
+    """Returns a client's own values of the weights that are ``sent``: the model that the algorithm
+    keeps, or what its submodel lacks. Raises: UserError if the client has no own weights at all.
     """
     own = algorithm_of(plan).personal_model(state)
-    if not own and (plan.weights is None or not plan.weights.keep):
+    outside = {name: state[OWN + name] for name in sent if OWN + name in state}
+    if not (own or outside) and (plan.weights is None or not plan.weights.keep):
         raise UserError(
             "clients of this run do not keep their own models. Clients do so "
             "only with [weights] keep or training.algorithm = 'ditto'."
         )
-    return own
+    return own or sent | outside
 
 
 def trying(algorithm: Algorithm, action: Callable[[], T]) -> T:

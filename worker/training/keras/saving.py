@@ -54,7 +54,7 @@ def with_weights(
     """Assign the weights to the model; returns the model. Raises: as ``keras_model``."""
     travel = travel_of(plan.weights, model)
     if state is not None:
-        weights = own_model(plan, state) or weights
+        weights = own_model(plan, state, weights)
     if travel is not None:
         weights = travel.inward(weights, state)
     if spec(payload(model)) != spec(weights):
