@@ -149,7 +149,8 @@ class RawTable:
                 known = printable(", ".join(column.categories or ()), 100)
                 yield (
                     f"{column.name}: {_some(unknown)} is none of the categories {known}, and gets "
-                    "0 in each of them. Correct it, or list it in categories= of the training data"
+                    "0 in each of them. Correct it, or list it in categories= or missing= of the "
+                    "training data"
                 )
 
     def respelled(self, encoding: Encoding) -> Iterator[str]:

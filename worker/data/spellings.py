@@ -8,15 +8,19 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from fluffle.worker.data.declared import in_class_order
 
+#: The largest number of characters in a whole number.
+_LONGEST = 100
+
 
 def alike(word: str) -> str:
     """Returns a form of the word that is the same for all its spellings. Spellings have the same
-    form if they differ only in letter case, blanks, kinds of dashes, a final period, a final
-    ``.0``, or the time ``00:00`` after a date.
+    form if they differ only in letter case, blanks, kinds of dashes, a final period, zeros
+    that a program adds to a whole number or removes, or the time ``00:00`` after a date.
     """
     bare = " ".join(unicodedata.normalize("NFKC", word).casefold().split()).rstrip(".")
     bare = re.sub("[‐‑‒–—−]", "-", bare)
-    return re.sub(r"^(\d+)\.0+$|(?<=\d)[t ]00:00(?::00(?:\.0+)?)?$", r"\1", bare)
+    bare = re.sub(r"^(-?)0*(\d+)(?:\.0+)?$", r"\1\2", bare) if len(bare) <= _LONGEST else bare
+    return re.sub(r"(?<=\d)[t ]00:00(?::00(?:\.0+)?)?$", "", bare)
 
 
 def categories_of(counts: Mapping[str, int]) -> tuple[str, ...]:

@@ -172,7 +172,7 @@ def seen(text: str) -> str:
 
 def category(cell: str) -> str:
     """Returns a cell as the name of a category. pandas writes 1 as 1.0 if a column has gaps."""
-    return re.sub(r"^(-?\d+)[.,]00?$", r"\1", seen(cell))
+    return re.sub(r"^(-?\d+)[.,]00?$", r"\1", seen(cell.rstrip("\0")))
 
 
 def is_missing(cell: str) -> bool:
@@ -180,13 +180,28 @@ def is_missing(cell: str) -> bool:
     return cell in _MISSING or _ERROR.fullmatch(cell) is not None
 
 
-def is_gap(cell: str, named: Sequence[str], among_numbers: bool) -> bool:
+def is_gap(cell: str, named: Sequence[str], among_numbers: bool, mark: str | None) -> bool:
     """Returns whether a feature's cell counts as empty. NA and None can be categories.
 
-    named: further cells that count as empty. -9 also stands for -9.0.
+    named: further cells that count as empty. Among numbers, -9 also stands for -9.000 and -9 kg.
+    mark: the decimal mark, if the user or the file defines it.
     """
     word = category(cell)
-    return not word or word in map(category, named) or (among_numbers and is_missing(word))
+    if not word or word in map(category, named):
+        return True
+    if not among_numbers:
+        return False
+    value = _value(cell, mark) if named else None
+    return is_missing(word) or (value is not None and value in (_value(one, ".") for one in named))
+
+
+def _value(cell: str, mark: str | None) -> float | None:
+    """Returns None unless the cell is certainly one number."""
+    read = number(cell)
+    if read is None or (mark is None and read.unclear):
+        return None
+    spelled = read.spelled(mark)
+    return None if spelled is None else float(spelled)
 
 
 def may_be_missing(cell: str) -> bool:

@@ -352,7 +352,9 @@ class Column:
         has_numbers = rule.column.categories is None
         if arrow.is_text(column):
             words, rows = arrow.coded(column.fill_null(""))
-            are_gaps = [cells.is_gap(word, rule.column.missing, has_numbers) for word in words]
+            mark = self._table.wanted.decimal or self._sheet.mark
+            named = rule.column.missing
+            are_gaps = [cells.is_gap(word, named, has_numbers, mark) for word in words]
             gaps = np.array(are_gaps)[rows]
         else:
             for cell in ("", *rule.column.missing):

@@ -152,6 +152,30 @@ def test_other_spellings_and_unknown_categories_are_named_and_shift_nothing(tmp_
     assert (data.x.sum(axis=0).tolist(), data.doubts) == ([2, 1, 1], ())
 
 
+@pytest.mark.parametrize(
+    ("rows", "missing"),
+    [
+        ("a,y 0.000,1 2.000,0 4.000,1", 0),
+        ("a,y 99.90,1 2,0 4,1", 99.9),
+        ("a;y 99,9;1 2,0;0 4,0;1", 99.9),
+        ("a,y 0kg,1 2kg,0 4kg,1", 0),
+    ],
+)
+def test_a_number_that_means_missing_may_have_any_spelling(
+    rows: str, missing: float, tmp_path: Path
+) -> None:
+    (tmp_path / "t.csv").write_text("\n".join(rows.split()))
+    data = fl.read_csv(tmp_path / "t.csv", target="y", missing=[missing], fill="mean")
+    assert data.x.ravel().tolist() == [3, 2, 4]
+
+
+def test_a_code_keeps_its_category_if_a_program_has_saved_it_again(tmp_path: Path) -> None:
+    (tmp_path / "t.csv").write_text("ward,y\n1,0\n02,1\n-1.000,0\nicu\0\0,1\n")
+    wards = {"ward": ["01", "02", "-1", "icu"]}
+    data = fl.read_csv(tmp_path / "t.csv", target="y", categories=wards)
+    np.testing.assert_array_equal(data.x, np.eye(4))
+
+
 def test_a_client_may_lack_all_values_of_a_column(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("age,dose,y\n1,,0\n2,,1\n")
     (tmp_path / "b.csv").write_text("age,dose,y\n3,2 mg,0\n4,4 mg,1\n")
