@@ -1,49 +1,83 @@
-"""The parts of FLamby's benchmark that Fluffle's task heart-lr lacks: the pooled test, the
-baselines and the cyclic training.
+"""The parts of FLamby's benchmark that Fluffle's task heart-lr lacks: the pooled test, UCI's raw
+files and the cyclic training.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
+import pandas as pd
 
-from fluffle import Examples, Selection
+import fluffle as fl
+from fluffle.worker.datasets.fed_heart import trains
 from fluffle.worker.tasks.built_in.keras_tasks import HeartLr, standardised
+
+#: FLamby leaves out the next three columns, because they are mostly empty.
+FEATURES = ["age", "sex", "cp", "trestbps", "chol", "fbs", "restecg", "thalach", "exang", "oldpeak"]
+NAMES = [*FEATURES, "slope", "ca", "thal", "num"]
 
 
 class Flamby(HeartLr):
     """Like heart-lr, but tested as in FLamby's "Pooled Test": all patients are standardised
     together.
-
-    trains: "each": every hospital trains on its own patients. "pooled": one client has all
-    patients, standardised together. "0", "1", …: only the hospital with this number trains.
     """
 
-    def __init__(self, trains: str = "each") -> None:
-        self.trains = trains
-
-    def dataset(self) -> Examples:
+    def test(self) -> fl.Examples:
         data = self.arrays
-        if self.trains == "pooled":
-            return Examples(_together(data.x_train, data.x_train), data.y_train)
-        everybody = super().dataset()
-        if self.trains == "each":
-            return everybody
-        alone = self.owners() == int(self.trains)
-        return Examples(everybody.x[alone], everybody.y[alone])
-
-    def test(self) -> Examples:
-        data = self.arrays
-        return Examples(_together(data.x_test, data.x_train), data.y_test)
+        return fl.Examples(standardised(data.x_test, None, data.x_train, None), data.y_test)
 
 
-def _together(x: Any, known: Any) -> Any:
-    return standardised(x, None, known, None)
+class RawFiles(fl.Task):
+    """FLamby's patients and split, from UCI's four files, with one encoding for all hospitals."""
+
+    loss = "binary_crossentropy"
+
+    @cached_property
+    def parts(self) -> tuple[fl.ClientData, fl.ClientData]:
+        raw = fl.read_csv(
+            self.data_dir,
+            files="processed.*.data",
+            names=NAMES,
+            features=FEATURES,
+            target="num",
+            drop_rows_with=["?"],
+        )
+        rows = pd.DataFrame(raw.x, columns=FEATURES).assign(ill=raw.y > 0, hospital=raw.owners)
+        is_training = rows.groupby("hospital").ill.transform(trains)
+        train = fl.read_frame(
+            rows[is_training],
+            target="ill",
+            client="hospital",
+            categories=["cp", "restecg"],
+            standardize=True,
+        )
+        return train, fl.read_frame(rows[~is_training], target="ill", like=train)
+
+    def dataset(self) -> fl.Examples:
+        return self.parts[0].examples
+
+    def owners(self) -> Any:
+        return self.parts[0].owners
+
+    def test(self) -> fl.Examples:
+        return self.parts[1].examples
+
+    def model(self) -> Any:
+        import keras
+
+        inputs = len(self.parts[0].columns)
+        # As a linear layer of PyTorch begins.
+        first = [keras.initializers.RandomUniform(-(inputs**-0.5), inputs**-0.5) for _ in range(2)]
+        layer = keras.layers.Dense(
+            1, "sigmoid", kernel_initializer=first[0], bias_initializer=first[1]
+        )
+        return keras.Sequential([keras.Input((inputs,)), layer])
 
 
-class Cycle(Selection):
+class Cycle(fl.Selection):
     """Trains one hospital after the other, in a new order in each cycle (Cyclic Weight
     Transfer).
     """

@@ -1,7 +1,8 @@
 """Runs FLamby's Fed-Heart-Disease with FLamby's strategies and with asynchronous ones.
 
     python benchmarks/fed_heart/measure.py --search    # tries asynchronous settings, 288 runs
-    python benchmarks/fed_heart/measure.py             # the table
+    python benchmarks/fed_heart/measure.py             # the table of strategies
+    python benchmarks/fed_heart/measure.py --raw UCI   # alone, federated and pooled
 
 If you repeat a stopped command, it continues. README.md has the results.
 """
@@ -41,19 +42,21 @@ COMMON: dict[str, Any] = {
 
 
 NAN = float("nan")
-ALONE: Settings = {"task.clients": 1, "partition.kind": "contiguous"}
 FOUR: Settings = {"experiment.versions": 4, "evaluation.every_updates": 1}
-
-
-def alone(trains: str) -> Settings:
-    """Returns the settings for FLamby's pooled and local training: one client, Adam, 50 epochs."""
-    return {
-        **{**ALONE, "experiment.versions": 1, "aggregation.strategy": "fedavg"},
-        **{"task.parameters": {"trains": trains}},
-        **{"participation.mode": "cohort", "training.epochs": 50},
-        **{"training.optimizer": "adam", "training.learning_rate": 0.001},
-        **{"evaluation.every_updates": 1},
-    }
+#: A run whose baselines are FLamby's pooled and local trainings: 50 epochs of Adam.
+FOR_BASELINES: Settings = {
+    **{"experiment.versions": 1, "participation.mode": "cohort", "aggregation.strategy": "fedavg"},
+    **{"training.epochs": 50, "training.optimizer": "adam", "training.learning_rate": 0.001},
+}
+#: FLamby's accuracies of the pooled model, of each hospital alone, and of FedAvg.
+WORTH = {
+    "pooled": 0.795,
+    "Cleveland alone": 0.784,
+    "Hungary alone": 0.727,
+    "Switzerland alone": 0.483,
+    "Long Beach alone": 0.611,
+    "FedAvg": 0.748,
+}
 
 
 def rounds(strategy: str, rate: float, **more: Any) -> Settings:
@@ -69,11 +72,6 @@ def rounds(strategy: str, rate: float, **more: Any) -> Settings:
 #: The values in FLamby's file config_heart_disease.json.
 _FLAMBY = {"server_beta_1": 0.9, "server_tau": 1e-8}
 FLAMBY: dict[str, tuple[float, Settings]] = {
-    "pooled": (0.795, alone("pooled")),
-    **{
-        f"local {k}": (figure, alone(str(k)))
-        for k, figure in enumerate((0.784, 0.727, 0.483, 0.611))
-    },
     "FedAvg": (0.748, rounds("fedavg", 0.001)),
     "FedProx": (0.748, {**rounds("fedavg", 0.001), "training.proximal_mu": 0.01}),
     "SCAFFOLD": (0.748, rounds("scaffold", 0.001)),
@@ -96,7 +94,7 @@ FLAMBY: dict[str, tuple[float, Settings]] = {
     # that only Cleveland has trained, in four turns.
     "Cyclic as FLamby's code has it": (
         0.785,
-        {**rounds("fedavg", 0.01), **ALONE, "task.parameters": {"trains": "0"}, **FOUR},
+        {**rounds("fedavg", 0.01), "task.clients": 1, **FOUR},
     ),
     "Cyclic": (
         NAN,
@@ -165,9 +163,11 @@ UNCHANGED = {
 }
 
 
-def run(jobs: dict[str, Settings], seeds: tuple[int, ...], out: Path) -> dict[str, list[Any]]:
+def run(
+    jobs: dict[str, Settings], seeds: tuple[int, ...], out: Path, data: Path | None = None
+) -> dict[str, list[Any]]:
     """Run each job with every seed."""
-    sweep = fl.sweep(COMMON, [*jobs.values()], seeds=seeds, out=out, code=HERE, slots=1)
+    sweep = fl.sweep(COMMON, [*jobs.values()], seeds=seeds, out=out, code=HERE, data=data, slots=1)
     if sweep.failed:
         raise SystemExit(f"{sweep.failed}")
     done = {run.folder.name: run for run in sweep.runs}
@@ -195,11 +195,32 @@ def spread(values: list[float]) -> str:
     return f"{statistics.mean(values):.3f} ± {statistics.stdev(values):.3f}"
 
 
+def worth(task: str, out: Path, data: Path | None = None) -> list[str]:
+    """Returns the cells of a task's column, in the order of ``WORTH``."""
+    jobs = {"baselines": FOR_BASELINES, "FedAvg": FLAMBY["FedAvg"][1]}
+    named = {name: {**of, "task.name": f"heart.py:{task}"} for name, of in jobs.items()}
+    runs = run(named, SEEDS, out / task, data)
+    rows = []
+    for of_baselines, federated in zip(runs["baselines"], runs["FedAvg"], strict=True):
+        fl.baselines(of_baselines)
+        clients = fl.load(of_baselines.folder).clients.sort_index()
+        pooled = clients.pooled_accuracy.iloc[0]
+        rows.append([pooled, *clients.alone_accuracy, federated.summary["accuracy"]])
+    return [spread([*values]) for values in zip(*rows, strict=True)]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--search", action="store_true")
+    parser.add_argument("--raw", type=Path, help="the folder with UCI's processed.*.data")
     parser.add_argument("--out", type=Path, default=Path("runs/fed-heart"))
     options = parser.parse_args()
+    if options.raw:
+        columns = worth("RawFiles", options.out, options.raw), worth("Flamby", options.out)
+        print("| model | FLamby's | raw files, one encoding | own scales |\n" + "| --- " * 4 + "|")
+        for (name, published), raw, own in zip(WORTH.items(), *columns, strict=True):
+            print(f"| {name} | {published:.3f} | {raw} | {own} |")
+        return
     settings = {name: of for strategy in OWN for name, of in grid(strategy)}
     if options.search:
         runs = run(settings, SEARCH_SEEDS, options.out / "search")
