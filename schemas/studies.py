@@ -11,7 +11,7 @@ import tokenize
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, TypeAdapter, model_validator
 
 from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import CodeFiles, code_sha256
@@ -30,6 +30,10 @@ MAX_TOLD = 500
 MAX_USES = 2**54
 #: The keys of a proposal that travel as headers, because sites of 0.3.0 refuse unknown keys.
 _AS_HEADERS = ("trainings", "seed")
+#: So do the packages, as JSON in pieces, because receivers take only few and short headers.
+_PACKAGES = "packages."
+_PIECE = 500
+MAX_PACKAGES_TEXT = 16 * _PIECE
 
 Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 #: A name that stays inside a folder, and means the same file on every system.
@@ -37,6 +41,7 @@ _FileName = Annotated[
     str, Field(pattern=r"^([A-Za-z0-9_]{1,64}/){0,8}[A-Za-z0-9_][A-Za-z0-9_-]{0,63}\.py$")
 ]
 State = Literal["waiting", "approved", "rejected", "withdrawn"]
+PACKAGE_LIST = TypeAdapter(tuple[str, ...])
 
 
 class Study(Strict):
@@ -119,21 +124,30 @@ class Proposal(Letter):
     trainings: int | None = Field(None, ge=1, le=MAX_USES)
     #: The task's ``self.seed`` in all runs of the study. Organisers with 0.3.0 do not say it.
     seed: int | None = Field(None, ge=0, lt=2**32)
+    #: What the task needs, as lines of a requirements.txt. They only inform the site's people.
+    packages: tuple[str, ...] = ()
 
     def headers(self) -> dict[str, int | str]:
         """See ``Letter``."""
         asked = self.model_dump(include={*_AS_HEADERS}, exclude_none=True)
-        return {**promise_headers(self.study.promises), **asked}
+        text = json.dumps(self.packages) if self.packages else ""
+        pieces = {
+            f"{_PACKAGES}{start // _PIECE:02}": text[start : start + _PIECE]
+            for start in range(0, len(text), _PIECE)
+        }
+        return {**promise_headers(self.study.promises), **asked, **pieces}
 
     def _json(self) -> str:
         return self.model_dump_json(
-            exclude={"trainings": True, "seed": True, "study": {"promises"}}
+            exclude={"trainings": True, "seed": True, "packages": True, "study": {"promises"}}
         )
 
     def _with_headers(self, headers: Mapping[str, int | str]) -> Self:
         study = self.study.model_copy(update={"promises": promises_in(headers)})
         more = {"study": study, **{key: headers.get(key) for key in _AS_HEADERS}}
-        return self.model_validate(dict(self) | more)
+        text = "".join(str(headers[key]) for key in sorted(headers) if key.startswith(_PACKAGES))
+        packages = PACKAGE_LIST.validate_json(text or "[]")
+        return self.model_validate(dict(self) | more | {"packages": packages})
 
 
 class Standing(Strict):

@@ -3,6 +3,7 @@
     studies/HASH/study.json   a proposed study, as data
     studies/HASH/asked        for how many trainings its first proposal has asked
     studies/HASH/seed         the task's seed, as its first proposal has named it
+    studies/HASH/packages     the packages that its newest proposal names
     studies/HASH/code/        its files; written only for an approved study, before it runs
     studies/decisions.json    all decisions, the oldest first
 
@@ -29,7 +30,7 @@ from fluffle.base.durable import make_folders, replace_file
 from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import UserError
-from fluffle.schemas.studies import MAX_REASON, Sha256, Standing, State, Study
+from fluffle.schemas.studies import MAX_REASON, PACKAGE_LIST, Sha256, Standing, State, Study
 from fluffle.worker.tasks.same_task import SHORT
 
 _log = logging.getLogger(__name__)
@@ -38,6 +39,7 @@ STUDIES = "studies"
 _STUDY = "study.json"
 _ASKED = "asked"
 _SEED = "seed"
+_PACKAGES = "packages"
 #: The states from which a decision can lead to each state.
 _MAY_FOLLOW: dict[State, tuple[State, ...]] = {
     "approved": ("waiting", "approved", "rejected", "withdrawn"),
@@ -75,6 +77,8 @@ class KeptStudy:
     asked: int | None = None
     #: The task's ``self.seed``; None if the proposal does not say it.
     seed: int | None = None
+    #: What the task needs, as lines of a requirements.txt.
+    packages: tuple[str, ...] = ()
 
     @property
     def state(self) -> State:
@@ -95,7 +99,13 @@ class Studies:
         self._folder = self.records.absolute() / STUDIES
         self._decisions = self._folder / "decisions.json"
 
-    def keep(self, study: Study, asked: int | None = None, seed: int | None = None) -> None:
+    def keep(
+        self,
+        study: Study,
+        asked: int | None = None,
+        seed: int | None = None,
+        packages: tuple[str, ...] = (),
+    ) -> None:
         """Store a proposed study. An earlier decision about the same study stays valid.
 
         asked: a number of trainings. seed: the task's. Only the first of each counts, because a
@@ -107,6 +117,8 @@ class Studies:
             for name, number in ((_ASKED, asked), (_SEED, seed)):
                 if number is not None and not (folder / name).exists():
                     replace_file(folder / name, f"{number}\n")
+            if packages or (folder / _PACKAGES).exists():
+                replace_file(folder / _PACKAGES, PACKAGE_LIST.dump_json(packages))
             replace_file(folder / _STUDY, study.model_dump_json(indent=1, exclude_defaults=True))
 
     def all(self) -> list[KeptStudy]:
@@ -119,8 +131,9 @@ class Studies:
                 received_at = file.stat().st_mtime
                 asked = _number_in(file.with_name(_ASKED))
                 seed = _number_in(file.with_name(_SEED))
+                packages = _packages_in(file.with_name(_PACKAGES))
                 decision = decisions.get(sha256)
-                kept.append(KeptStudy(sha256, study, received_at, decision, asked, seed))
+                kept.append(KeptStudy(sha256, study, received_at, decision, asked, seed, packages))
         return sorted(kept, key=_last_change)
 
     def decisions(self) -> list[Decision]:
@@ -195,6 +208,12 @@ def _number_in(file: Path) -> int | None:
     with suppress(OSError, ValueError):
         return int(file.read_text())
     return None
+
+
+def _packages_in(file: Path) -> tuple[str, ...]:
+    with suppress(OSError, ValidationError):
+        return PACKAGE_LIST.validate_json(file.read_bytes())
+    return ()
 
 
 def _read(file: Path, sha256: str) -> Study | None:

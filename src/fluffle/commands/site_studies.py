@@ -12,6 +12,7 @@ import typer
 from fluffle.base.errors import UserError, printable
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
+from fluffle.sites.container import Container
 from fluffle.sites.folder import AUDIT, POLICY, SiteFolder, write_file
 
 if TYPE_CHECKING:
@@ -79,16 +80,21 @@ def approve(
     """Allow exactly this study's code and settings to run on these data. A running site needs no
     restart. Read the study first: its code can do all that the site's user can do.
 
-    data: The file or folder that the study's task reads as self.data_dir.
+    data: The file or folder that the study's task reads as self.data_dir. For a site in a
+        container: its path here or in the container.
     trainings: How many updates may leave from now on. Default: as many as the proposal asks for.
     evaluations: How many results on held-out examples may leave. Default: as many as trainings.
     """
     from fluffle.plugins.code_files import hashes_of
+    from fluffle.sites.review import packages_note
     from fluffle.worker.site.policy import SitePolicy
 
-    _, stored, kept = _find(SiteFolder.read(folder), study, federation)
-    if not data.exists():
+    site = SiteFolder.read(folder)
+    _, stored, kept = _find(site, study, federation)
+    container = Container.of(site)
+    if container is None and not data.exists():
         raise UserError(f"there is no data at {data}")
+    place = container.inside(data) if container else str(data.absolute())
     sha256 = hashes_of(kept.study.code)[kept.study.task.partition(":")[0]]
     if objection := SitePolicy.read(folder / POLICY).objection_to_task(sha256):
         raise UserError(
@@ -97,13 +103,14 @@ def approve(
         )
     trainings = kept.asked if trainings is None else trainings
     evaluations = trainings if evaluations is None else evaluations
-    place = str(data.absolute())
     stored.decide(kept, "approved", data=place, trainings=trainings, evaluations=evaluations)
     amounts = ["any number of" if most is None else most for most in (trainings, evaluations)]
     typer.echo(
-        f"approved the {kept}, on the data {place}, for {amounts[0]} trainings and {amounts[1]} "
-        "evaluations"
+        f"approved the {kept}, on the data {place}{' in the container' if container else ''}, for "
+        f"{amounts[0]} trainings and {amounts[1]} evaluations"
     )
+    if note := packages_note(kept, in_container=container is not None):
+        typer.echo(note)
 
 
 def reject(folder: Folder, study: Hash, reason: Reason = "", federation: Federation = "") -> None:
@@ -129,7 +136,10 @@ def with_study(site: SiteFolder, study: str, federation: str) -> tuple[SiteFolde
     _, stored, kept = _find(site, study, federation)
     task = stored.unpack(kept)
     assert kept.decision is not None
-    return replace(site, task=task, data=kept.decision.data), kept
+    data = kept.decision.data
+    if (container := Container.of(site)) and container.outside(data).exists():
+        data = str(container.outside(data))
+    return replace(site, task=task, data=data), kept
 
 
 class _Found(NamedTuple):
@@ -174,6 +184,7 @@ def _as_json(found: _Found) -> dict[str, object]:
         "federation": found.federation,
         "asked": kept.asked,
         "seed": kept.seed,
+        "packages": kept.packages,
         **(kept.decision.model_dump(include=amounts) if kept.decision else dict.fromkeys(amounts)),
         **kept.study.model_dump(),
     }
@@ -184,7 +195,9 @@ def _review(site: SiteFolder, found: _Found) -> Review:
     from fluffle.worker.site.policy import SitePolicy
 
     policy = SitePolicy.read(site.folder / POLICY)
-    return review(found.kept, site.name, found.federation, policy, _usage(found.stored.records))
+    usage = _usage(found.stored.records)
+    in_container = Container.of(site) is not None
+    return review(found.kept, site.name, found.federation, policy, usage, in_container)
 
 
 def _usage(records: Path) -> Usage:

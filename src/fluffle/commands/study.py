@@ -29,7 +29,8 @@ def propose(
 ) -> None:
     """Send an experiment's task files and training settings to its sites, for their approval.
 
-    Connect as the aggregator's user. Sites that are away get the proposal when they are back.
+    Connect as the aggregator's user. Sites that are away get the proposal when they are back. It
+    names the packages in the requirements.txt beside the experiment.
 
     purpose: What the study is for. The people at the sites read this text.
     trainings: How many trainings each site is asked to approve, for all runs together. Default:
@@ -38,19 +39,27 @@ def propose(
     from fluffle.broker.admin.post_office import send_to_sites
     from fluffle.config.lookup import load_source
     from fluffle.schemas.studies import Proposal
-    from fluffle.sites.proposals import study_of
+    from fluffle.sites.proposals import packages_to_name, study_of
 
     experiment, code = load_source(file, settings or [], os.environ)
     study = study_of(experiment, code, purpose)
     sites = tuple(experiment.residents)
     trainings = trainings or 2 * experiment.experiment.versions  # a site may repeat a version
     seed = experiment.experiment.seed
+    packages = packages_to_name(code)
     proposal = Proposal(
-        study=study, sites=sites, sent_at=time.time(), trainings=trainings, seed=seed
+        study=study,
+        sites=sites,
+        sent_at=time.time(),
+        trainings=trainings,
+        seed=seed,
+        packages=packages,
     )
     send_to_sites(url, federation, proposal)
     typer.echo(f"proposed the study {study.name} to {', '.join(sites)}, for {trainings} trainings")
     typer.echo(f"files: {', '.join(study.files)}")
+    if packages:
+        typer.echo(f"packages: {', '.join(packages)}")
     typer.echo(f"hash: {study.sha256}")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,11 +10,13 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from fluffle.base.errors import printable
+from fluffle.base.packages import REQUIREMENTS, packages_of
 from fluffle.broker.admin.post_office import letters_from_sites, letters_to_sites
 from fluffle.plugins.task_code import file_name, is_in_file, task_files
 from fluffle.plugins.user_code import place_of
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.studies import (
+    MAX_PACKAGES_TEXT,
     MAX_REASON,
     Proposal,
     Standings,
@@ -84,6 +87,18 @@ def study_of(experiment: Experiment, code: Path, purpose: str) -> Study:
         )
     except ValidationError as error:
         raise UserError(f"The study cannot be proposed: {_problem(error)}.") from None
+
+
+def packages_to_name(code: Path) -> tuple[str, ...]:
+    """Returns the packages for a proposal. code: the folder of the experiment's files."""
+    packages = tuple(map(str, packages_of(code)))
+    if len(json.dumps(packages)) > MAX_PACKAGES_TEXT:
+        _log.warning(
+            f"The proposal names no packages, because the {len(packages)} in {code / REQUIREMENTS} "
+            "are too many. List only those that the task imports."
+        )
+        return ()
+    return packages
 
 
 def _text(name: str, content: bytes) -> str:

@@ -12,15 +12,18 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from html import escape
 
+from fluffle.base.packages import lack_of
 from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas.protection import is_protection
 from fluffle.schemas.tables.training import TrainingTable
+from fluffle.sites.container import INSIDE
 from fluffle.sites.folder import filled
 from fluffle.sites.sharing import what_leaves
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.studies import KeptStudy
 from fluffle.worker.site.usage import Usage, Use
+from fluffle.worker.tasks.same_task import SHORT
 
 _FREE_SEED = "the task's self.seed, and rows that it chooses; [data] seed in the policy stops this"
 _MAY_CHANGE = (
@@ -66,8 +69,18 @@ class Review:
         )
 
 
-def review(kept: KeptStudy, site: str, federation: str, policy: SitePolicy, usage: Usage) -> Review:
-    """Returns what a person must know to decide about a study."""
+def review(
+    kept: KeptStudy,
+    site: str,
+    federation: str,
+    policy: SitePolicy,
+    usage: Usage,
+    in_container: bool = False,
+) -> Review:
+    """Returns what a person must know to decide about a study.
+
+    in_container: whether the site runs in a container, and this process outside it.
+    """
     study = kept.study
     decision = kept.decision
     facts = {"study": study.name, "hash": kept.sha256, "site": site, "federation": federation}
@@ -82,8 +95,10 @@ def review(kept: KeptStudy, site: str, federation: str, policy: SitePolicy, usag
     fixed_seed = (
         [] if seed is None else [f"The task's self.seed is {seed}, whatever seed a run has."]
     )
+    packages = [*_packages(kept, in_container)]
     parts = {
         "purpose, in the organiser's words": _lines(study.purpose),
+        **({"packages that the task needs": packages} if kept.packages else {}),
         "protection that every run must have": [*_protection(terms)],
         "amount of use": [*_amount(kept, usage)],
         "settings that every run must have": [*_settings(terms), *fixed_seed],
@@ -101,6 +116,23 @@ def review(kept: KeptStudy, site: str, federation: str, policy: SitePolicy, usag
             for name, sha256 in hashes_of(study.code).items()
         },
     )
+
+
+def packages_note(kept: KeptStudy, in_container: bool) -> str:
+    """Returns what a person must do about the study's packages; "" if nothing."""
+    if kept.packages and in_container:
+        command = f"{INSIDE} studies /site {kept.sha256[:SHORT]}"
+        return f"To see which packages the site's container lacks, run in its folder: {command}"
+    if lacking := [visible(package) for package in kept.packages if lack_of(package)]:
+        return f"The site lacks {', '.join(lacking)}. Fluffle installs nothing by itself."
+    return ""
+
+
+def _packages(kept: KeptStudy, in_container: bool) -> Iterator[str]:
+    for package in kept.packages:
+        yield package if in_container else f"{package}: {lack_of(package) or 'ok'}"
+    if note := packages_note(kept, in_container):
+        yield note
 
 
 def _protection(terms: dict[str, str]) -> Iterator[str]:

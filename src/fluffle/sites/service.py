@@ -14,10 +14,8 @@ import sys
 from collections.abc import Callable, Mapping
 
 from fluffle.base.errors import UserError, printable
+from fluffle.sites.container import DATA
 from fluffle.sites.folder import SiteFolder, filled, write_file
-
-#: The path of the data in containers.
-_DATA = "/data"
 
 
 def data_in(kind: str) -> str:
@@ -27,7 +25,7 @@ def data_in(kind: str) -> str:
     """
     if kind not in WRITERS:
         raise UserError(f"--service {printable(kind, 80)}: choose {', '.join(WRITERS)}")
-    return "" if kind == "systemd" else _DATA
+    return "" if kind == "systemd" else DATA
 
 
 def _systemd(site: SiteFolder) -> str:
@@ -56,7 +54,7 @@ def _systemd(site: SiteFolder) -> str:
 
 def _compose(site: SiteFolder) -> str:
     file = site.folder / "compose.yaml"
-    values = {"uid": str(os.getuid()), "gid": str(os.getgid()), "data": _DATA}
+    values = {"uid": str(os.getuid()), "gid": str(os.getgid()), "data": DATA}
     write_file(file, filled(file.name, name=site.name, lower=site.name.lower(), **values))
     write_file(site.folder / ".env", "# The folder or file with the site's data.\nDATA=\n")
     return f"To keep the site running, do what the first lines of {file} say."
@@ -67,7 +65,7 @@ def _kubernetes(site: SiteFolder) -> str:
     files = "\n      - ".join(site.files)
     file = site.folder / "kustomization.yaml"
     write_file(file, filled(file.name, name=site.name, object=name, files=files))
-    write_file(site.folder / "service.yaml", filled("service.yaml", object=name, data=_DATA))
+    write_file(site.folder / "service.yaml", filled("service.yaml", object=name, data=DATA))
     return f"To keep the site running, do what the first lines of {file} say."
 
 

@@ -6,7 +6,9 @@ name: fluffle-<lower>
 
 services:
   site:
-    image: ${IMAGE:-fluffle:cpu} # `docker compose build` in Fluffle's source makes it
+    # In Fluffle's source, `docker compose build` makes this image. For one with a study's packages:
+    # `docker build --build-arg PROJECT=FOLDER --tag NAME .`, and IMAGE=NAME in .env.
+    image: ${IMAGE:-fluffle:cpu}
     command: site join /site --stay
     user: "<uid>:<gid>" # the owner of this folder
     init: true

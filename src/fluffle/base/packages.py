@@ -1,0 +1,74 @@
+"""The packages that a project's ``requirements.txt`` names, and which of them are installed.
+
+Nothing here installs or imports a package.
+"""
+
+from __future__ import annotations
+
+import codecs
+import logging
+import re
+from importlib import metadata
+from pathlib import Path
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
+from fluffle.base.outputs import trying_to
+
+_log = logging.getLogger(__name__)
+
+REQUIREMENTS = "requirements.txt"
+#: Two names of one package.
+TENSORFLOW = ("tensorflow", "tensorflow-cpu")
+#: Lines that only tell pip where or how to look.
+_ABOUT_PIP = re.compile(r"-[if]|--(?!requirement|editable)")
+
+
+def packages_of(project: Path) -> list[Requirement]:
+    """Returns what the ``requirements.txt`` in this folder names, if there is one. Addresses are
+    left out, because they may contain passwords. Raises: UserError.
+    """
+    file = project / REQUIREMENTS
+    if not file.is_file():
+        return []
+    with trying_to(f"read {file}"):
+        content = file.read_bytes()
+    # PowerShell saves the output of pip freeze as UTF-16.
+    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
+    lines = [re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines()]
+    found = []
+    for line in map(str.strip, "\n".join(lines).replace("\\\n", "").splitlines()):
+        if not line or _ABOUT_PIP.match(line):
+            continue
+        try:
+            package = Requirement(re.split(r"\s--", line)[0])  # without --hash
+        except InvalidRequirement:
+            shown = re.sub(r"://.*", "://…", line)
+            _log.warning(f"{file}: {shown!r} names no package, so only pip reads this line")
+        else:
+            package.url = None
+            found.append(package)
+    return found
+
+
+def lack_of(package: str) -> str:
+    """Returns why this Python does not meet a line of ``packages_of``; "" if it does."""
+    try:
+        wanted = Requirement(package)
+        if wanted.marker is not None and not wanted.marker.evaluate():
+            return ""
+    except (ValueError, KeyError):
+        return "not understood"
+    name = canonicalize_name(wanted.name)
+    for one in TENSORFLOW if name in TENSORFLOW else (name,):
+        try:
+            version = metadata.version(one)
+            fits = wanted.specifier.contains(version, prereleases=True)
+        except metadata.PackageNotFoundError:
+            continue
+        except ValueError:  # a version that cannot be compared
+            fits = not wanted.specifier
+        return "" if fits else f"{version} is installed"
+    return "not installed"
