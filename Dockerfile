@@ -2,25 +2,58 @@
 # `docker build --target aggregator .` builds a small image for services that do not train: aggregator,
 # helper and watch. requirements/ has the exact version and hash of each package. PYTHON_IMAGE is the
 # base image. It can have a digest: python:3.11.14-slim-bookworm@sha256:…
+#
+# `--build-arg PROJECT=my-project` adds the packages of a project below this folder, but not its code or
+# data: docs/rabbitmq.md, "Your own project".
 ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 
 FROM ${PYTHON_IMAGE} AS wheel
 WORKDIR /src
 COPY requirements/build.txt requirements/
 RUN pip install --require-hashes --requirement requirements/build.txt
-COPY . .
+# Not the whole folder, because projects and their data are in it, too.
+COPY pyproject.toml hatch_build.py README.md LICENSE ./
+COPY aggregator aggregator
+COPY broker broker
+COPY experiments experiments
+COPY schemas schemas
+COPY worker worker
+COPY src src
 RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheel .
+
+# Collects what the images install. They are built again only if these files change.
+FROM wheel AS lists
+COPY requirements requirements
+COPY deploy/choose_list.py .
+ARG PROJECT=
+RUN case "/$PROJECT/" in //?* | */../*) \
+        echo "PROJECT=$PROJECT: name a folder below Fluffle's, by its relative path." >&2; exit 2;; \
+    esac
+# A pattern may match nothing, but COPY needs one file, and a folder that exists.
+COPY ["LICENSE", "${PROJECT:-experiments}/*.toml", "/experiments/"]
+RUN ls /experiments/*.toml > /dev/null 2>&1 || { \
+        echo "PROJECT=$PROJECT: there is no experiment in this folder, or .dockerignore names it." >&2; exit 2; }
+COPY ["LICENSE", "${PROJECT:-experiments}/requirements*.txt", "${PROJECT:-experiments}/wheel[s]", "/project/"]
+ARG TENSORFLOW=cpu
+RUN list=$(PYTHONPATH=src python choose_list.py /project "$TENSORFLOW") \
+    && cp "requirements/$list" /locked.txt \
+    && touch /project/requirements.txt /project/requirements-aggregator.txt \
+    && mv /project/requirements-aggregator.txt /
 
 # The virtual environment keeps pip out of the image. Without bytecode, the image is a third smaller.
 # Tests of packages are deleted, too.
 FROM ${PYTHON_IMAGE} AS small
+ENV PIP_NO_CACHE_DIR=1 PIP_PYTHON=/opt/fluffle/bin/python
 COPY requirements/aggregator.txt /tmp/requirements.txt
 RUN python -m venv --without-pip /opt/fluffle \
-    && pip --python /opt/fluffle/bin/python install --no-cache-dir --no-compile \
-        --require-hashes --requirement /tmp/requirements.txt
+    && pip install --no-compile --require-hashes --requirement /tmp/requirements.txt
 COPY --from=wheel /wheel /tmp/wheel
-RUN pip --python /opt/fluffle/bin/python install --no-cache-dir --no-compile --no-deps /tmp/wheel/*.whl \
+RUN pip install --no-compile --no-deps /tmp/wheel/*.whl \
     && find /opt/fluffle -type d -name tests -prune -exec rm -r {} +
+COPY --from=lists /project /requirements-aggregator.txt /tmp/project/
+RUN [ ! -s /tmp/project/requirements-aggregator.txt ] || { \
+        pip install --no-compile --find-links /tmp/project --requirement /tmp/project/requirements-aggregator.txt \
+        && pip install --no-index /tmp/wheel/*.whl; }
 
 FROM ${PYTHON_IMAGE} AS aggregator
 ENV PATH=/opt/fluffle/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 HOME=/tmp
@@ -37,12 +70,18 @@ ENV PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore PYTHONUNBUFFERED=1
 
 # Install the dependencies first, so that Docker repeats this step only if they change. All of them are
 # wheels, so no compiler is necessary. Keep pip, because data sets need it.
-ARG TENSORFLOW=cpu
-COPY requirements/${TENSORFLOW}.txt /tmp/requirements.txt
+COPY --from=lists /locked.txt /tmp/requirements.txt
 RUN pip install --require-hashes --requirement /tmp/requirements.txt && rm /tmp/requirements.txt
 
 COPY --from=wheel /wheel /tmp/wheel
 RUN pip install --no-deps /tmp/wheel/*.whl
+
+# After Fluffle, so that pip does not look for it on an index if the project names it. The second command
+# installs nothing. It fails if the project has replaced a package by a version that Fluffle cannot use.
+COPY --from=lists /project /tmp/project
+RUN [ ! -s /tmp/project/requirements.txt ] || { \
+        pip install --find-links /tmp/project --requirement /tmp/project/requirements.txt \
+        && pip install --no-index /tmp/wheel/*.whl; }
 
 # Every user can write data sets, because services may have other ids: see UID in .env.example.
 RUN useradd --uid 1000 --create-home fluffle && install --directory --mode 1777 /data

@@ -14,9 +14,9 @@ INSTALLED := $(VENV)/$(EXTRA)-$(if $(LOCKED),locked,newest).stamp
 DEV := $(INSTALLED:.stamp=-dev.stamp)
 # The environment of `make test-extras`. Flower needs other versions of some packages than .venv has.
 EXTRAS := .venv-extras
-# PyTorch is in no lock, because its builds for CPUs and for GPUs have different hashes.
+# PyTorch is not in extras.txt, because its builds for CPUs and for GPUs have different hashes.
 TORCH := torch==2.13.0
-# These need PyTorch, so they are in no lock either.
+# These need PyTorch, so they are not there either.
 LANGUAGE := accelerate==1.16.0 peft==0.22.0 transformers==5.27.1
 ARGS ?=
 TESTS ?= tests
@@ -140,7 +140,7 @@ docs: $(DEV) ## Build the documentation in site/ (ARGS=serve: show it while you 
 	@$(BIN)/mkdocs $(or $(ARGS),build --strict)
 
 wheel: $(INSTALLED) ## Build what sites install, in dist/: a wheel and the lists of its dependencies
-	@rm -rf dist && mkdir dist && cp requirements/cpu.txt requirements/gpu.txt dist/
+	@rm -rf dist && mkdir dist && cp requirements/{cpu,gpu,torch,torch-base}.txt dist/
 	@$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --no-index --wheel-dir dist .
 	@cd dist && $$(command -v sha256sum || echo shasum -a 256) * > SHA256SUMS && cat SHA256SUMS
 

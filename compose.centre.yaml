@@ -3,6 +3,7 @@
 #
 #   COMPOSE_FILE=compose.yaml:compose.centre.yaml
 #   STUDY=readmission          a folder with experiment.toml and the task's files
+#   PROJECT=${STUDY}           installs the packages in its requirements.txt
 #   CENTRE_ADDRESS=0.0.0.0     without this line, only this machine can connect
 #
 # The folder ./centre must contain the broker's certificate and key: broker.pem and broker.key.

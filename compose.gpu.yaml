@@ -5,14 +5,13 @@
 # The workers spread over the GPUs, and each process takes GPU memory only as it needs it. A process that
 # cannot use a GPU ends with an error. For a run with training.engine = "jax", set FLUFFLE_ENGINE=jax.
 
-x-image: &image
-  image: fluffle:gpu
+x-build: &build
   build:
     args:
       TENSORFLOW: gpu
 
 x-gpu: &gpu
-  <<: *image
+  <<: *build
   mem_limit: ${WORKER_MEMORY:-4g} # CUDA's libraries need it
   environment:
     FLUFFLE_REQUIRE_GPU: "1"
@@ -26,9 +25,21 @@ x-gpu: &gpu
             capabilities: [gpu]
 
 services:
-  passwords: *image
-  aggregator: *image
-  tools: *image
-  dashboard: *image
-  worker: *gpu
-  evaluator: *gpu
+  passwords:
+    <<: *build
+    image: fluffle${PROJECT:+-project-passwords}:gpu
+  aggregator:
+    <<: *build
+    image: fluffle${PROJECT:+-project-aggregator}:gpu
+  tools:
+    <<: *build
+    image: fluffle${PROJECT:+-project-tools}:gpu
+  dashboard:
+    <<: *build
+    image: fluffle${PROJECT:+-project-dashboard}:gpu
+  worker:
+    <<: *gpu
+    image: fluffle${PROJECT:+-project-worker}:gpu
+  evaluator:
+    <<: *gpu
+    image: fluffle${PROJECT:+-project-evaluator}:gpu

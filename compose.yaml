@@ -3,6 +3,7 @@
 #   docker compose up                                     one worker
 #   WORKERS=10 docker compose up                          ten
 #   EXPERIMENT=experiments/seed.toml docker compose up    another experiment
+#   PROJECT=my-project docker compose up                  your own project, with its packages
 #   docker compose up --exit-code-from aggregator         stops when the experiment ends
 #   docker compose --profile monitoring up                also starts Grafana on http://127.0.0.1:3000
 #
@@ -15,8 +16,9 @@
 
 name: fluffle
 
+# All services share one image. With PROJECT, each has its own, and deploy/project.yaml says what is in it.
 x-fluffle: &fluffle
-  image: fluffle:${TENSORFLOW:-cpu}
+  extends: {file: deploy/project.yaml, service: "trainer${PROJECT:+-of-project}"}
   build:
     context: .
     args:
@@ -65,6 +67,8 @@ services:
   # user guest, and no user may write to the default exchange, because it reaches every queue.
   passwords:
     <<: *fluffle
+    extends: {file: deploy/project.yaml, service: "other${PROJECT:+-of-project}"}
+    image: fluffle${PROJECT:+-project-passwords}:${TENSORFLOW:-cpu}
     user: root # new volumes belong to root; each role can read only its own
     depends_on: {}
     restart: "no"
@@ -121,14 +125,16 @@ services:
 
   aggregator:
     <<: [*as-owner, *fluffle]
+    extends: {file: deploy/project.yaml, service: "aggregator${PROJECT:+-of-project}"}
+    image: fluffle${PROJECT:+-project-aggregator}:${TENSORFLOW:-cpu}
     # With a restart, --exit-code-from would not get its exit code, and an error would stay hidden.
     # A missing broker does not end the aggregator: it waits without a limit.
     restart: ${AGGREGATOR_RESTART:-no}
     # The folder depends on the experiment, so that a restarted aggregator resumes its run.
     command:
       - aggregator
-      - ${EXPERIMENT:-experiments/mnist.toml}
-      - --out=runs/${RUN:-${EXPERIMENT:-experiments/mnist.toml}}
+      - ${EXPERIMENT:-${PROJECT:-experiments/mnist.toml}${PROJECT:+/experiment.toml}}
+      - --out=runs/${RUN:-${EXPERIMENT:-${PROJECT:-experiments/mnist.toml}${PROJECT:+/experiment.toml}}}
       - --metrics-port=9464 # only for the containers of this project
       - --metrics-address=0.0.0.0
       - --connect-timeout=inf
@@ -147,8 +153,8 @@ services:
     volumes:
       - aggregator-password:/password:ro
       - type: bind
-        source: ${EXPERIMENT:-experiments/mnist.toml}
-        target: /fluffle/${EXPERIMENT:-experiments/mnist.toml}
+        source: ${EXPERIMENT:-${PROJECT:-experiments/mnist.toml}${PROJECT:+/experiment.toml}}
+        target: /fluffle/${EXPERIMENT:-${PROJECT:-experiments/mnist.toml}${PROJECT:+/experiment.toml}}
         read_only: true
         bind: &must-exist # otherwise Docker would create a folder that belongs to root
           create_host_path: false
@@ -163,6 +169,7 @@ services:
   # TensorFlow, which does not fit into the aggregator's memory.
   tools:
     <<: [*as-owner, *fluffle]
+    image: fluffle${PROJECT:+-project-tools}:${TENSORFLOW:-cpu}
     profiles: [tools]
     depends_on: {}
     restart: "no"
@@ -181,6 +188,7 @@ services:
   # container ends, and that has to be the aggregator.
   worker:
     <<: [*numbered, *fluffle]
+    image: fluffle${PROJECT:+-project-worker}:${TENSORFLOW:-cpu}
     scale: ${WORKERS:-1} # the next `up` forgets the number from `--scale`
     command: >-
       worker --stay --slots ${SLOTS:-1} --metrics-port 9464 --metrics-address 0.0.0.0
@@ -198,6 +206,7 @@ services:
 
   evaluator:
     <<: [*numbered, *fluffle]
+    image: fluffle${PROJECT:+-project-evaluator}:${TENSORFLOW:-cpu}
     command: evaluator --stay --metrics-port 9464 --metrics-address 0.0.0.0 --connect-timeout inf
     environment:
       <<: *logs
@@ -213,6 +222,8 @@ services:
   # the broker cannot read models or updates, and cannot change anything.
   dashboard:
     <<: [*as-owner, *fluffle]
+    extends: {file: deploy/project.yaml, service: "other${PROJECT:+-of-project}"}
+    image: fluffle${PROJECT:+-project-dashboard}:${TENSORFLOW:-cpu}
     depends_on:
       passwords:
         condition: service_completed_successfully

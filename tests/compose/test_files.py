@@ -16,6 +16,8 @@ pytestmark = [pytest.mark.compose, pytest.mark.usefixtures("engine")]
 def services(*files: str, folder: Path | None = None, profile: str = "") -> dict:
     """What ``docker compose`` makes of these files, with the .env in ``folder`` or with none."""
     named = [argument for file in files for argument in ("--file", file)]
+    if folder:
+        (folder / "deploy").symlink_to(ROOT / "deploy")
     where = ["--project-directory", str(folder)] if folder else ["--env-file", "/dev/null"]
     where += ["--profile", profile] if profile else []
     command = ["docker", "compose", *named, *where, "config", "--format", "json"]
@@ -136,3 +138,27 @@ def test_the_aggregator_reads_a_persons_settings_but_not_the_passwords_of_others
     aggregator = services(str(ROOT / "compose.yaml"), folder=tmp_path)["aggregator"]
     assert aggregator["environment"]["FLUFFLE_AGGREGATION__QUORUM"] == "5"
     assert "secret" not in json.dumps(aggregator)
+
+
+@pytest.mark.parametrize("more", [[], ["compose.gpu.yaml"], ["compose.centre.yaml"]])
+def test_a_project_has_its_own_images_and_run_and_replaces_no_other(more, monkeypatch):
+    monkeypatch.setenv("PROJECT", "mine")
+    monkeypatch.setenv("STUDY", "mine")
+    everything = services("compose.yaml", *more, profile="tools")
+    ours = {name: one for name, one in everything.items() if "build" in one}
+    assert all(one["image"].startswith("fluffle-project-") for one in ours.values())
+    assert {one["pull_policy"] for one in ours.values()} == {"build"}
+    large = {name for name, one in ours.items() if one["build"].get("target") != "aggregator"}
+    assert large == {"worker", "evaluator", "tools"}
+    for name in (*large, "aggregator"):
+        assert ours[name]["build"]["args"]["PROJECT"] == "mine"
+        assert str(ROOT / "mine") in [volume["source"] for volume in ours[name]["volumes"]]
+    assert any(word.startswith("--out=runs/mine") for word in ours["aggregator"]["command"])
+
+
+def test_an_override_file_still_gives_the_services_a_task(tmp_path):
+    mine = {"volumes": ["./mine:/task:ro"], "environment": {"FLUFFLE_TASK": "/task"}}
+    (tmp_path / "override.yaml").write_text(json.dumps({"services": {"worker": mine}}))
+    worker = services("compose.yaml", str(tmp_path / "override.yaml"))["worker"]
+    assert (worker["image"], worker["environment"]["FLUFFLE_TASK"]) == ("fluffle:cpu", "/task")
+    assert "pull_policy" not in worker

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import re
 import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
 
 from tests.docs import ROOT
 
@@ -43,3 +48,20 @@ def test_a_bill_of_materials_has_what_an_image_installs_and_no_other_platforms()
     assert set(re.findall(r"^([\w-]+)==", lock, re.M)) - set(names) == {"colorama"}  # Windows'
     assert len(names) == len(set(names))  # numpy is there for each Python
     assert listed.count("--hash=sha256:") > len(names)
+
+
+@pytest.mark.parametrize(
+    ("named", "chosen"),
+    [
+        ("scikit-learn\ntorchmetrics\n# torch\n", "gpu.txt"),
+        ("einops\nTorch>=2.6  # for the model\n", "torch-base.txt"),
+        ("tensorflow_cpu==2.20\n", "torch-base.txt"),
+    ],
+)
+def test_only_a_project_that_names_its_framework_gets_no_tensorflow_of_ours(
+    tmp_path: Path, named: str, chosen: str
+) -> None:
+    (tmp_path / "requirements.txt").write_text(named)
+    command = [sys.executable, ROOT / "deploy" / "choose_list.py", tmp_path, "gpu"]
+    assert subprocess.check_output(command, text=True).strip() == chosen
+    assert (ROOT / "requirements" / chosen).is_file()

@@ -79,8 +79,8 @@ NOT_RUN = {
     ("docs/operations.md", "mv runs/first"): "tests/results/test_backup.py",
     ("docs/rabbitmq.md", "docker compose"): COMPOSE,
     ("docs/flower.md", ""): "tests/flower, where Flower is installed",
-    ("docs/rabbitmq.md", "EXPERIMENT="): COMPOSE,
-    ("docs/rabbitmq.md", "make images"): COMPOSE,
+    ("docs/rabbitmq.md", "PROJECT="): COMPOSE,
+    ("docs/kubernetes.md", "make images"): COMPOSE,
     ("docs/rabbitmq.md", "fluffle broker users"): "tests/integration/test_fleet.py",
     ("docs/reliability.md", "python"): "tests/chaos runs the sceptic",
     ("docs/results.md", "fluffle report"): "names a run of another day; " + PAGES,
@@ -248,7 +248,8 @@ def services() -> set[str]:
 
 def check_docker(words: list[str]) -> None:
     """Stages and Compose's files exist; what runs in a container is right as well."""
-    stages = re.findall(r"^FROM .* AS (\w+)$", (ROOT / "Dockerfile").read_text(), re.M)
+    dockerfile = (ROOT / "Dockerfile").read_text()
+    stages = re.findall(r"^FROM .* AS (\w+)$", dockerfile, re.M)
     if words[0] == "compose":
         check_compose(words)
     elif words[0] == "run":
@@ -256,7 +257,9 @@ def check_docker(words: list[str]) -> None:
         check_fluffle(words[image + 1 :])
     else:
         assert "build" in words[:2]
-        assert words[words.index("--target") + 1] in stages
+        for flag, value in pairwise(words):
+            assert flag != "--target" or value in stages
+            assert flag != "--build-arg" or f"ARG {value.partition('=')[0]}=" in dockerfile
 
 
 def check_compose(words: list[str]) -> None:

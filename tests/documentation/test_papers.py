@@ -25,8 +25,9 @@ LOCKED = {
             *PROJECT["dependencies"],
             *(line for extra in (build, "data", "report", "secure") for line in EXTRAS[extra]),
         ]
-        for build in ("cpu", "gpu")
+        for build in ("cpu", "gpu", "torch")
     },
+    "torch-base": [*PROJECT["dependencies"], *EXTRAS["data"], *EXTRAS["report"], *EXTRAS["secure"]],
     "dev": [
         *PROJECT["dependencies"],
         *(
@@ -76,6 +77,15 @@ def test_the_files_agree_on_versions() -> None:
     both = set(pins("cpu"))
     assert {p for p in pins("dev") if p[0] in dict(both)} <= both
     assert {p for p in pins("gpu") if p[0] in dict(both)} <= both
+    assert {p for p in pins("torch") if p[0] in dict(both)} <= both
+
+
+def test_the_lists_for_pytorch_differ_only_in_its_build_and_have_the_tested_version() -> None:
+    assert set(pins("torch-base")) < set(pins("torch"))
+    left_out = dict(set(pins("torch")) - set(pins("torch-base")))
+    assert all(re.match("torch|triton|nvidia-|cuda-", name) for name in left_out)
+    for file in ("Makefile", "docs/sites.md"):
+        assert f"torch=={left_out['torch']}" in (ROOT / file).read_text()
 
 
 def test_the_citation_is_of_this_version_and_license() -> None:

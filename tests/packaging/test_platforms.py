@@ -21,7 +21,8 @@ PLATFORMS = ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "aarch64-apple-d
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 #: The locks that the Makefile and the Dockerfile install with one command.
-LOCKS = ("cpu build dev", "gpu build dev", "extras", "cpu build", "gpu build", "aggregator")
+WITHOUT_TENSORFLOW = ("aggregator", "torch", "torch-base")
+LOCKS = ("cpu build dev", "gpu build dev", "extras", "cpu build", "gpu build", *WITHOUT_TENSORFLOW)
 
 on_every_platform = pytest.mark.parametrize(
     ("platform", "python"), [(platform, python) for platform in PLATFORMS for python in PYTHONS]
@@ -62,7 +63,7 @@ def test_every_lock_has_wheels_and_lacks_no_dependency(platform: str, python: st
         # An override replaces the lock's version, so the lock is also a constraint.
         packages = resolve(platform, python, *files, "--constraint", files[0])
         assert packages <= locked, names
-        assert len(builds_of_tensorflow(packages)) == (names != "aggregator"), names
+        assert len(builds_of_tensorflow(packages)) == (names not in WITHOUT_TENSORFLOW), names
 
 
 @on_every_platform

@@ -18,9 +18,9 @@ _TASK = ("my_task.py", "experiment.toml", "README.md")
 #: The kinds of projects. Each kind has a folder in fluffle/start.
 KINDS = {
     "keras": _TASK,
-    "pytorch": _TASK,
-    "sklearn": _TASK,
-    "language": ("my_task.py", "chats.jsonl", "experiment.toml", "README.md"),
+    "pytorch": (*_TASK, "requirements.txt"),
+    "sklearn": (*_TASK, "requirements.txt"),
+    "language": ("my_task.py", "chats.jsonl", "experiment.toml", "README.md", "requirements.txt"),
     "site": ("my_site.py", "make_data.py", "experiment.toml", "README.md"),
     "notebook": ("first.ipynb", "README.md"),
     "strategy": ("my_strategy.py", "experiment.toml", "README.md"),
