@@ -50,6 +50,7 @@ RUN = {
     ("docs/sites.md", "fluffle aggregator"): SITES,
     ("docs/sites.md", "fluffle evaluator"): SITES,
     ("docs/sites.md", "fluffle worker --broker amqp://"): SITES,
+    ("docs/sites.md", "rabbitmqctl clear_password"): SECURITY,
     ("docs/sites.md", "fluffle verify"): SITES,
     ("docs/studies.md", ""): "tests/integration/test_studies_page.py",  # all of them
     ("docs/troubleshooting.md", "fluffle doctor"): PAGES,

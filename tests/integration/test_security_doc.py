@@ -14,11 +14,13 @@ import pytest
 
 from fluffle.broker.admin.node import free_tcp_ports
 from fluffle.broker.rabbitmq.address import parameters_of
+from tests.docs import example, text_of
 from tests.node import Node
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(900)]
 
 DOC = Path(__file__).parents[2] / "docs" / "security.md"
+SITES = "docs/sites.md"
 HOST = "broker.example.org"
 
 
@@ -30,11 +32,13 @@ def blocks(language: str) -> list[str]:
 def test_the_commands_set_up_a_federation_with_certificates(tmp_path: Path) -> None:
     # Given a person with the page, for whom localhost is the broker's host
     (port,) = free_tcp_ports(1)
-    certificates, renewal, users, connect, without_password, put_out = (
+    certificates, renewal, users, connect, without_password = (
         text.replace(f"@{HOST}", f"@localhost:{port}").replace(HOST, "localhost")
-        for text in blocks("sh")
+        for text in (*blocks("sh")[:4], example(SITES, "clear_password"))
     )
-    tls, external, _ = blocks("ini")  # the last one is for tokens
+    (put_out,) = re.findall(r"`(rabbitmqctl delete_user .*?)`", text_of(SITES))
+    tls = blocks("ini")[0]
+    external = example(SITES, "auth_mechanisms")
     conf = (tls + external).replace(HOST, "localhost").replace("/etc/rabbitmq", f"{tmp_path}")
     lines = dict(line.split(" = ") for line in conf.splitlines())
     del lines["listeners.tcp"]  # our node is looked at over it
