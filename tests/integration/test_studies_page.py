@@ -200,9 +200,10 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     pasted = "".join(re.findall(r"^\w+=.*,\n", statistics, re.M))
     task.write_text(re.sub(r"(?s)categories=.*standardize=True,\n", pasted, task.read_text()))
     reader.proposes("readmit")
+    assert '  -        fill="mean",\n' in reader.types("site studies north HASH")
+    reader.types("--html")
     for site in HOSPITALS:
         reader.types("site approve north", site)
-    reader.types("--html")
 
     # When the site with the wrong unit joins anyway, then its metrics give it away
     reader.waits_for("runs/readmit --set 'participation")

@@ -51,10 +51,10 @@ def studies(
         print_json({"studies": [_as_json(one) for one in found]})
     elif html is not None:
         may_replace(html, [".html"], "--html")
-        write_file(html, _review(site, found[0]).page())
+        write_file(html, _review_with_changes(site, found[0]).page())
         typer.echo(f"{html}: open it in a browser, and print it")
     elif study:
-        typer.echo("\n".join(_review(site, found[0]).lines()))
+        typer.echo("\n".join(_review_with_changes(site, found[0]).lines()))
     elif not found:
         typer.echo("No study was proposed. Proposals arrive while fluffle site join runs.")
     else:
@@ -173,6 +173,12 @@ def _find(site: SiteFolder, digits: str, federation: str) -> _Found:
             f"Several studies have a hash that begins with {digits}. Give it all, and --federation."
         )
     return found[0]
+
+
+def _review_with_changes(site: SiteFolder, found: _Found) -> Review:
+    from fluffle.sites.changes import with_changes
+
+    return with_changes(_review(site, found), found.kept, found.stored.all())
 
 
 def _as_json(found: _Found) -> dict[str, object]:

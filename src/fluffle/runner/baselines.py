@@ -28,6 +28,7 @@ from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
+from fluffle.worker.files.understood import several
 from fluffle.worker.services.answers import defined, numbers
 from fluffle.worker.tasks.pooling import CannotPool, pooled
 from fluffle.worker.tasks.registry import data_at, load_task, prepare, trying
@@ -157,12 +158,12 @@ class _Trainings:
 
     def alone(self, client: str, turns: int) -> Baseline:
         """Returns the baseline of one client. Raises: UserError."""
-        _log.info(f"{ALONE}: client {client} trains {turns:,} turns")
+        _log.info(f"{ALONE}: client {client} trains {several(turns, 'turn')}")
         return self._measured(self._trained(client, turns), turns, [client])
 
     def pooled(self, turns: int) -> Baseline | None:
         """Returns the baseline of all clients; None if there is none. Raises: UserError."""
-        _log.info(f"{POOLED}: the examples of all clients train {turns:,} turns")
+        _log.info(f"{POOLED}: the examples of all clients train {several(turns, 'turn')}")
         try:
             with pooled(self._task):
                 result = self._trained("0", turns)
