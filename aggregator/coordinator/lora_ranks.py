@@ -38,8 +38,8 @@ def ranked_turns(
 
 
 def rank_axes(model: Tensors, highest: int) -> dict[str, int]:
-    """Returns the axis of the rank for each LoRA matrix. Raises: UserError if there is none with
-    the rank ``highest``.
+    """Returns the axis of the rank for each LoRA matrix. Raises: UserError if the model cannot
+    have ranks up to ``highest``.
     """
     axes = {}
     for name, array in model.items():
@@ -52,6 +52,8 @@ def rank_axes(model: Tensors, highest: int) -> dict[str, int]:
             f"{_KEY} needs a PyTorch model with peft's LoRA layers, but clients send no weight "
             "named lora_A or lora_B."
         )
+    if 0 not in axes.values():  # the other rows of A would train the other columns of B
+        raise UserError(f"{_KEY} needs lora_A among the weights that are sent. Change [weights].")
     most = max(model[name].shape[axis] for name, axis in axes.items())
     if highest > most:
         raise UserError(

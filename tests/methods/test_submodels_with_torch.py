@@ -10,6 +10,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.results.export import export
+from tests.integration.processes import Start
 from tests.methods.page import save_files
 
 torch = pytest.importorskip("torch")
@@ -133,6 +134,20 @@ def test_fedrolex_equals_narrow_models(rolls: bool, tmp_path: Path) -> None:
     assert done.verify(replay=True)
 
 
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.rabbitmq
+def test_fedrolex_on_rabbitmq(start: Start, rabbitmq: Any, federation: str, tmp_path: Path) -> None:
+    where = ("--broker", rabbitmq.url, "--federation", federation, "--out", tmp_path / "run")
+    started = start("run", tmp_path / "fedrolex.toml", *where, "--slots", "1")
+    assert started.wait() == 0, started.output
+    done = fl.load(tmp_path / "run")
+    assert done.accuracy > 0.5
+    sent = done.updates.groupby("client").bytes_up.min()
+    assert sent["0"] - sent["4"] > 4 * 15 * 11 - 100  # 15 units, less what the heads differ by
+    assert done.verify(replay=True)
+
+
 def test_a_model_in_which_zeros_are_no_narrow_model_is_refused(tmp_path: Path) -> None:
     own = {"aggregation.parameters": {"widths": [0.5]}, "strategy": "fedrolex.py:FedRolex"}
     with pytest.raises(fl.UserError, match="do not act like a narrow model"):
@@ -209,6 +224,13 @@ def test_mixed_ranks_learn_with_the_default_strategy(tmp_path: Path) -> None:
     assert done.verify(replay=True)
 
 
-def test_a_rank_above_the_models_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(fl.UserError, match="the rank 8, but the model's adapter has the rank 4"):
-        run(tmp_path, "Lora", 1, lora_ranks=[1, 8])
+@pytest.mark.parametrize(
+    ("keys", "said"),
+    [
+        ({"lora_ranks": [1, 8]}, "the rank 8, but the model's adapter has the rank 4"),
+        ({"lora_ranks": [1], "weights.freeze": ["*lora_A*"]}, "needs lora_A among the weights"),
+    ],
+)
+def test_ranks_that_do_not_fit_the_model_are_refused(keys: Any, said: str, tmp_path: Path) -> None:
+    with pytest.raises(fl.UserError, match=said):
+        run(tmp_path, "Lora", 1, **keys)

@@ -51,7 +51,8 @@ class ValuesOfTurn:
     def add(self, name: str, value: Tensor) -> None:
         """As ``Context.add``."""
         value = tf.cast(value, tf.float32)
-        check_shape(name, value.shape, self._sums.get(name, value).shape)
+        first: Tensor = self._sums.get(name, value)
+        check_shape(name, value.shape, first.shape)
         if name not in self._sums:
             with tf.init_scope():
                 self._sums[name] = _variable(tf.zeros(value.shape))
