@@ -75,6 +75,21 @@ def test_peft_loads_every_version_with_its_head_and_no_file_has_the_base(base, t
     assert not torch.equal(logits(run.model_of(2)), logits(run.model))
 
 
+def test_a_site_keeps_the_adapter(base, tmp_path):
+    from fluffle.schemas import GlobalModel, Plan, RunStamp
+    from fluffle.worker.site.held_out import HeldOut
+    from fluffle.worker.site.kept_model import KeptModel
+    from fluffle.worker.tasks.registry import load_task
+
+    run = trained(adapted(base), tmp_path / "run", save="trained")
+    plan = Plan.of(run.experiment, "delta")
+    stamp = RunStamp(run_id="id", run_started=1, epoch=1)
+    kept = KeptModel(tmp_path, GlobalModel(run=stamp, version=2, plan=plan, tensors=run.weights()))
+    folder = kept.store(load_task(plan), None, HeldOut({"loss": 1.0}, 10), None)
+    assert {path.name for path in kept.folder.iterdir()} == {"adapter", "report.txt", "report.json"}
+    assert torch.equal(logits(loaded(base, folder)), logits(run.model))
+
+
 def test_a_client_exports_its_own_adapter(base, tmp_path):
     run = trained(adapted(base), tmp_path / "run", keep=["*modules_to_save*"])
     assert (run.folder / "model.safetensors").exists()
@@ -97,6 +112,8 @@ def test_a_trained_weight_outside_the_adapter_is_not_lost(base, tmp_path, caplog
     again = loaded(base, tmp_path / "adapter")
     again.load_state_dict(load_file(tmp_path / "adapter" / "trained.safetensors"), strict=False)
     assert torch.equal(logits(again), logits(run.model))
+    second = trained(model, tmp_path / "second", initial=tmp_path / "adapter", versions=1)
+    assert torch.equal(logits(second.model_of(0)), logits(run.model))
 
 
 def test_a_class_saves_only_the_trained_part_of_a_plain_model(tmp_path):

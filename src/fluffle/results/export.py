@@ -26,6 +26,7 @@ from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.outputs import may_replace, trying_to
 from fluffle.base.rows import as_csv
+from fluffle.base.sizes import human_bytes
 from fluffle.results.model import (
     Places,
     encoding_of_run,
@@ -39,7 +40,7 @@ from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.provenance import ExampleFacts
-from fluffle.schemas.tensors import model_groups
+from fluffle.schemas.tensors import FROZEN, model_groups
 from fluffle.worker.engines.model_files import ADAPTER, ADAPTER_CONFIG, BEST, saves_trained
 from fluffle.worker.services.client_state import STATES, ClientStates
 from fluffle.worker.tasks.named_arrays import readable, write_npz
@@ -55,6 +56,8 @@ _log = logging.getLogger(__name__)
 Format = Literal["keras", "saved_model", "safetensors", "peft", "npz", "csv", "jsonl"]
 #: The last version's confusion matrix, saved with its model's file for the report.
 CONFUSION = "confusion.json"
+#: From so many bytes on, a model's file is worth a hint.
+_LARGE = 100_000_000
 _SUFFIX = {
     "keras": ".keras",
     "saved_model": ".savedmodel",
@@ -201,6 +204,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         is_whole = not saves_trained(plan, task)
         if is_whole:
             trying(task, lambda: write(last_file, last))
+            _say_if_mostly_frozen(plan, last_file, last)
         else:
             trying(task, lambda: _write_trained(engine, plan, last, best))
         _write_names(last_file, last_stage(folder).data.of_model, task)
@@ -211,6 +215,16 @@ def save_models(folder: Path, code: Path | None = None) -> None:
             trying(task, lambda: write(best_file, best))
     except (UserError, OSError) as error:
         _log.warning("The model was not saved as a file: %s", error)
+
+
+def _say_if_mostly_frozen(plan: Plan, file: Path, weights: Weights) -> None:
+    size = file.stat().st_size
+    sent = sum(array.nbytes for array in weights.tensors.values())
+    if plan.training.save is None and FROZEN in weights.tensors and size > max(_LARGE, 10 * sent):
+        _log.info(
+            f"{file.name} has {human_bytes(size)}, nearly all of it frozen. With training.save = "
+            "'trained', a run saves only what it has trained."
+        )
 
 
 def _version(ledger: LedgerReader, text: str) -> int:

@@ -25,6 +25,8 @@ from fluffle.worker.training.interface import InitialWeights
 
 _log = logging.getLogger(__name__)
 
+#: In an adapter's folder, the trained weights that PEFT does not save.
+_OTHERS = f"{TRAINED}.safetensors"
 #: The keys under which training scripts usually keep the ``state_dict`` in a checkpoint.
 _IN_CHECKPOINT = ("state_dict", "model_state_dict", "model")
 
@@ -86,7 +88,7 @@ def _write_adapter(model: nn.Module, weights: Weights, folder: Path) -> None:
     adapters.write(model, folder)
     saved = adapters.adapter_keys(model)
     others = {key: one for key, one in _trained(model, weights).items() if key not in saved}
-    file = folder / f"{TRAINED}.safetensors"
+    file = folder / _OTHERS
     file.unlink(missing_ok=True)
     if others:
         save(others, file)
@@ -138,6 +140,8 @@ def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
     model, weights = _built(plan)
     if adapters.is_adapted(model) and adapters.is_adapter(model, theirs, file):
         state, said = adapters.as_state_dict(model, given, file)
+        if file is not None and is_folder and file.with_name(_OTHERS).exists():
+            state |= _read(file.with_name(_OTHERS))
         found = _fitting(plan, weights, copied_arrays(state, "the adapter"), is_whole=False)
         return InitialWeights(found.tensors, [*said, *found.said])
     if is_folder:
@@ -145,7 +149,7 @@ def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
             f"{source} is an adapter, but the task's model is no PeftModel. Give the task the "
             "same LoRA, or merge the adapter into the model."
         )
-    return _fitting(plan, weights, theirs, is_whole=True)
+    return _fitting(plan, weights, theirs, is_whole=file is None or not file.stem.endswith(TRAINED))
 
 
 def _fitting(plan: Plan, weights: Weights, theirs: Tensors, is_whole: bool) -> InitialWeights:
