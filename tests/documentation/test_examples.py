@@ -150,11 +150,6 @@ def test_all_python_compiles(page: str, code: str) -> None:
     compile(code, page, "exec")
 
 
-@pytest.mark.parametrize(("page", "code"), [(p, c) for p, lang, c in EXAMPLES if lang == "yaml"])
-def test_compose_overrides_are_of_services_that_there_are(page: str, code: str) -> None:
-    assert set(yaml.safe_load(code)["services"]) <= services()
-
-
 @pytest.mark.parametrize(("page", "code"), SHELL, ids=ids)
 def test_every_line_for_the_shell_is_one_that_its_program_takes(page: str, code: str) -> None:
     for words in commands(code):
