@@ -44,7 +44,7 @@ NOT_SAVED = {
     "Patience": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
-    "UpdateAdmission": "rules _any_extras _measures",
+    "UpdateAdmission": "rules _any_extras _widens _takes_submodels _measures",
     "Recent": "_table",
     "Stopping": "_table",
     "Timers": "hold_s _experiment",
