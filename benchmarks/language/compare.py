@@ -15,13 +15,13 @@ import fluffle as fl
 
 MODEL = "distilbert/distilgpt2"
 RANK = 8
-#: The seconds that each client needs for a turn.
+#: The seconds that each client needs for a turn, on average.
 DELAYS_S = [10.0] * 6 + [40.0] * 2
 BATCH = 4
-TEST_TEXTS = 8
+TEST_TEXTS = 6
 VARIANTS = {
-    "default": {"versions": 32},
-    "rounds": {"versions": 8, "mode": "cohort", "strategy": "fedavg"},
+    "default": {"versions": 16},
+    "rounds": {"versions": 6, "mode": "cohort", "strategy": "fedavg"},
 }
 
 
@@ -54,8 +54,8 @@ def federated(variant):
             out=folder,
             steps=2,
             batch_size=BATCH,
-            devices={"client_delays_s": DELAYS_S},
-            evaluation={"test": "always", "every_updates": 16},
+            devices={"client_delays_s": [[delay, delay / 10] for delay in DELAYS_S]},
+            evaluation={"test": "always", "every_updates": 12},
             progress=False,
             **VARIANTS[variant],
         )

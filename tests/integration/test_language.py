@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import re
 import runpy
 import shutil
@@ -69,19 +68,13 @@ def test_the_example_of_a_classifier_learns_what_is_praise(
 def test_a_site_trains_a_study_only_with_the_pinned_base(
     wards: Federation,  # noqa: F811
     tiny: Path,  # noqa: F811
-    caplog: pytest.LogCaptureFixture,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     # Given a study that pins the hash which a simulation has printed
     rows = [{"prompt": f"{i}?", "answer": "yes"} for i in range(10)]
-    with caplog.at_level(logging.INFO, "fluffle"):
-        first = fl.run(
-            task=fl.language_task(tiny, rows, lora=2),
-            clients=1,
-            versions=1,
-            clock="virtual",
-            slots=1,
-        )
-    pin = re.findall(r"sha256='\w+'", caplog.text)[0]
+    simulated = fl.language_task(tiny, rows, lora=2)
+    first = fl.run(task=simulated, clients=1, versions=1, clock="virtual", slots=1)
+    pin = re.findall(r"sha256='\w+'", capsys.readouterr().err)[0]
     task = f"Ward = fl.language_task('base', 'chats.json', lora=2, {pin})"
     Path("talk.py").write_text(f"import fluffle as fl\n{task}\n")
     Path("talk.toml").write_text(EXPERIMENT.replace("NAME", "talk"))

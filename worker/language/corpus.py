@@ -66,7 +66,7 @@ class Texts:
         is_test = some_of_each(owners[firsts], np.random.default_rng(0), many)[row_of]
         if not is_test.any():
             raise UserError("no client has two texts, so none is left to test. Pass test=FILE.")
-        said = f"{self.understood}. {is_test.sum():,} of the texts are for the test"
+        said = f"{self.understood}. Held out for the test: {is_test.sum():,}"
         return self._only(~is_test, said), self._only(is_test, said)
 
     def _only(self, chosen: NDArray[np.bool_], understood: str) -> Texts:

@@ -31,7 +31,7 @@ def defaults_for(
     clients = _count(document["task"].get("clients"), TaskTable().clients)
     batch = _count(training.get("batch_size"), _BATCH)
     found: dict[str, Any] = {"training.batch_size": batch}
-    if batch > 1e9:
+    if batch > _MICRO_BATCH:
         found["training.micro_batch_size"] = _MICRO_BATCH
     if not has_adapter:
         found["training.learning_rate"] = _RATE_OF_ALL_WEIGHTS
