@@ -68,13 +68,13 @@ def test_the_example_of_a_classifier_learns_what_is_praise(
 def test_a_site_trains_a_study_only_with_the_pinned_base(
     wards: Federation,  # noqa: F811
     tiny: Path,  # noqa: F811
-    capsys: pytest.CaptureFixture[str],
+    capfd: pytest.CaptureFixture[str],
 ) -> None:
     # Given a study that pins the hash which a simulation has printed
     rows = [{"prompt": f"{i}?", "answer": "yes"} for i in range(10)]
     simulated = fl.language_task(tiny, rows, lora=2)
     first = fl.run(task=simulated, clients=1, versions=1, clock="virtual", slots=1)
-    pin = re.findall(r"sha256='\w+'", capsys.readouterr().err)[0]
+    pin = re.findall(r"sha256='\w+'", capfd.readouterr().err)[0]
     task = f"Ward = fl.language_task('base', 'chats.json', lora=2, {pin})"
     Path("talk.py").write_text(f"import fluffle as fl\n{task}\n")
     Path("talk.toml").write_text(EXPERIMENT.replace("NAME", "talk"))
@@ -84,18 +84,19 @@ def test_a_site_trains_a_study_only_with_the_pinned_base(
         shutil.copytree(tiny, Path(data, "base"))
         Path(data, "chats.json").write_text(json.dumps(rows))
     first.model.merge_and_unload().save_pretrained("other/base")
-    wards.start("site", "join", site, "--stay", "--wait", 120)
+    joined = wards.start("site", "join", site, "--stay")
     study = wards.propose("talk")
-    wait_until(lambda: wards.answers()["lab-1"]["state"] == "waiting")
+    wait_until(lambda: wards.answers()["lab-1"]["state"] == "waiting", joined)
     # And an organiser who has the base, but no texts
     shutil.copytree(tiny, "base")
-    wards.start("evaluator", *wards.place, "--task", "talk.py:Ward")
+    evaluator = wards.start("evaluator", *wards.place, "--task", "talk.py:Ward")
     aggregator = wards.start("aggregator", "talk.toml", *wards.place, "--out", "out")
     # When the site approves the study with the other base, then it does not train
     says("site", "approve", site, study, "--data", "other")
-    wait_until(lambda: refusals("out"), aggregator)
+    wait_until(lambda: refusals("out"), aggregator, evaluator, joined)
+    assert "than the task pins" in joined.output
     # When it approves the study with the right one, then it trains and keeps an adapter
     says("site", "approve", site, study, "--data", "right")
     assert aggregator.wait() == 0, aggregator.output
-    wait_until(lambda: [*site.glob("models/*/adapter/adapter_config.json")])
+    wait_until(lambda: [*site.glob("models/*/adapter/adapter_config.json")], joined)
     assert isinstance(fl.load("out").generate("1?", as_question=True, max_new_tokens=2), str)

@@ -59,6 +59,8 @@ class Material:
         self.folder = place.parent if place.is_file() else place
         self._data = place if place.is_file() else self._at(request.data)
         self._of_sites = of_sites
+        if request.columns.names:
+            _check_labels(request, request.columns, of_sites)
 
     def _at(self, data: Any) -> Any:
         return self.folder / data if isinstance(data, str) else data
