@@ -37,7 +37,7 @@ def stack(engine: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[St
     one = Stack(tmp_path_factory.mktemp("compose"), uid, os.getgid() or 8765)
     try:
         one.configure(FLUFFLE_EXPERIMENT__VERSIONS=100_000)
-        one.compose("build", timeout_s=900.0)
+        one.compose("build", "worker", timeout_s=900.0)  # all services share this image
         one.compose("up", "--detach", "--scale", "worker=3")
         one.wait_for("version 3", lambda: one.version() >= 3)
         yield one

@@ -76,7 +76,7 @@ def test_ten_workers_learn_mnist_as_readme_says(tmp_path):
     stack.configure(EXPERIMENT="experiments/mnist.toml")
     try:
         # When ten workers train it
-        stack.compose("build", timeout_s=900.0)
+        stack.compose("build", "worker", timeout_s=900.0)
         up = ("up", "--scale", "worker=10", "--exit-code-from", "aggregator")
         stack.compose(*up, timeout_s=900.0)
     finally:
