@@ -201,7 +201,7 @@ def test_metrics_as_a_table(tmp_path: Path) -> None:
         (["--format", "jsonl", "--client", "1"], "Remove --client"),
         (["--version", "newest"], "choose last, best or a number"),
         (["--version", "0"], "The weights of version 0 were deleted"),
-        (["--format", "onnx"], "choose keras, saved_model, safetensors, npz, csv, jsonl"),
+        (["--format", "onnx"], "choose keras, saved_model, safetensors, peft, npz, csv, jsonl"),
         (["--format", "keras", "--out", "model.h5"], "must end in .keras"),
     ],
 )
