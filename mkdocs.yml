@@ -48,6 +48,8 @@ nav:
       - tutorial/1-first-model.md
       - tutorial/2-slow-clients.md
       - tutorial/3-own-method.md
+      - tutorial/4-rabbitmq.md
+      - tutorial/5-sites.md
   - Learn:
       - Concepts: concepts.md
       - Simulate: simulate.md

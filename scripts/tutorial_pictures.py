@@ -23,9 +23,22 @@ ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
 
 from tests.browser import Browser, chromium  # noqa: E402
+from tests.compose.tutorial import reader_with_docker  # noqa: E402
 from tests.tutorial import Reader  # noqa: E402
 
 IMAGES = ROOT / "docs" / "images"
+#: On the live page.
+CURVES_BY = """
+const along = document.getElementById('along');
+along.value = 'AXIS';
+along.dispatchEvent(new Event('change'));
+"""
+#: On the first page of RabbitMQ's UI.
+LOG_IN = """
+document.querySelector('input[name=username]').value = 'admin';
+document.querySelector('input[name=password]').value = 'PASSWORD';
+document.querySelector('input[type=submit]').click();
+"""
 
 
 def wait_for(browser: Browser, selector: str) -> None:
@@ -45,10 +58,11 @@ def photograph(browser: Browser, name: str, height: int) -> None:
     picture.quantize(128, Image.Quantize.FASTOCTREE).save(IMAGES / name, optimize=True)
 
 
-def photograph_live_page(folder: Path, url: str, name: str, height: int) -> None:
+def photograph_live_page(folder: Path, url: str, name: str, height: int, by: str = "time") -> None:
     with chromium(folder) as browser:
         browser.open(url)
         wait_for(browser, "#lead figure")
+        browser.evaluate(CURVES_BY.replace("AXIS", by))
         photograph(browser, name, height)
 
 
@@ -92,11 +106,37 @@ def step_3(folder: Path) -> None:
     shutil.copy(figure, IMAGES / "tutorial-methods.svg")
 
 
+def step_4(folder: Path) -> None:
+    with reader_with_docker(folder) as reader, chromium(folder / "runs") as browser:
+        reader.kills_a_worker_and_the_aggregator()
+        browser.open(f"{reader.ui}/#/queues")
+        wait_for(browser, "input[name=password]")
+        browser.evaluate(LOG_IN.replace("PASSWORD", reader.password))
+        wait_for(browser, "#queues-table-section table.list")
+        photograph(browser, "tutorial-queues.png", 620)
+        reader.types(4, "start aggregator")
+        reader.waits_for_versions(8)
+        print(reader.types(4, "fluffle verify"))
+
+
+def step_5(folder: Path) -> None:
+    with reader_with_docker(folder) as reader:
+        study = reader.proposes_to_two_sites()
+        print(reader.types(5, "studies sites/north\n"))
+        print(reader.approves(study))
+        photograph_live_page(
+            folder / "runs", reader.live_page, "tutorial-sites.png", 720, "version"
+        )
+        print(reader.shell("fluffle status runs/digits"))
+
+
 PICTURES: dict[str, Callable[[Path], None]] = {
     "readme": readme,
     "1": step_1,
     "2": step_2,
     "3": step_3,
+    "4": step_4,
+    "5": step_5,
 }
 
 if __name__ == "__main__":
