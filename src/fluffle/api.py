@@ -106,6 +106,7 @@ def run(
             "To begin with a model in memory, save it with model.save('model.keras'), and pass "
             "initial='model.keras'. For PyTorch, pass initial=model.state_dict()."
         )
+    trackers = _usable(trackers)
     name = resolved.experiment.experiment.name
     with (
         run_folder(Path(out) if out else None, name) as folder,
@@ -139,6 +140,18 @@ def run(
         for warning in filter(None, [*participation_warnings(summary), decline]):
             _log.warning("%s", warning)
     return made
+
+
+def _usable(trackers: Sequence[Tracker]) -> list[Tracker]:
+    """Warn of names and classes among the trackers; returns the others."""
+    others = [one for one in trackers if isinstance(one, str | type)]
+    if others:
+        with logs.as_python_warnings():
+            _log.warning(
+                f"trackers takes objects with open, write and close, so {others[0]!r} gets no "
+                "curves. For TensorBoard, MLflow or W&B, see fluffle run --help."
+            )
+    return [one for one in trackers if one not in others]
 
 
 def one_turn(

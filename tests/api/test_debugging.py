@@ -140,3 +140,10 @@ def test_the_option_for_one_turn(tmp_path, monkeypatch, words, says):
     done = CliRunner().invoke(app, [*COMMAND[3:], "--one-turn", *words])
     assert says in done.output + str(done.exception)
     assert not (tmp_path / "runs").exists()
+
+
+def test_the_name_of_a_tracker_is_not_ignored_in_silence(tmp_path):
+    code = write_task(tmp_path, fault="pass")
+    with pytest.warns(UserWarning, match="'tensorboard' gets no curves"):
+        run = fl.run(out=tmp_path / "run", code=code, trackers=["tensorboard"], **SETTINGS)
+    assert run.summary["status"] == "finished"
