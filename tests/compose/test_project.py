@@ -65,7 +65,8 @@ def test_a_pytorch_project_is_trained_with_its_package_and_without_tensorflow(pr
     try:
         # Without BuildKit, `up` would install the same packages for two services at once.
         stack.compose("build", "worker", timeout_s=1500.0)
-        stack.compose("up", "--scale", "worker=2", "--exit-code-from", "aggregator")
+        up = ("up", "--scale", "worker=2", "--exit-code-from", "aggregator")
+        stack.compose(*up, timeout_s=900.0)
     finally:
         stack.remove()
     assert stack.version() == 20
