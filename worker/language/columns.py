@@ -120,17 +120,21 @@ def chat_at(rows: Rows, row: int, columns: Columns) -> Chat:
         answer = text_at(rows, row, columns.answer)
         chat = [{"role": "user", "content": prompt}, {"role": "assistant", "content": answer}]
         return chat if prompt and answer else []
-    cell = rows.cells[row].get(str(columns.messages))
-    cell = cell.tolist() if hasattr(cell, "tolist") else cell or []  # type: ignore[union-attr]
-    if isinstance(cell, str):  # as in a CSV file
-        with suppress(json.JSONDecodeError):
-            cell = json.loads(cell)
+    cell = _as_list(rows.cells[row].get(str(columns.messages)))
     if not is_chat(cell):
         raise rows.refusal(
             row, f'{columns.messages} must be a list of {{"role": "user", "content": "…"}}'
         )
     # Parquet gives each message the keys of all messages.
     return [{key: value for key, value in one.items() if value is not None} for one in cell]
+
+
+def _as_list(cell: Any) -> Any:
+    """A data frame has a list as an array, and a CSV file as JSON."""
+    if isinstance(cell, str):
+        with suppress(json.JSONDecodeError):
+            return json.loads(cell)
+    return cell.tolist() if hasattr(cell, "tolist") else cell or []
 
 
 def is_chat(given: Any) -> bool:

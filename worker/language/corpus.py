@@ -59,7 +59,7 @@ class Texts:
         _, firsts, row_of = np.unique(self.data.x, return_index=True, return_inverse=True)
         owners = np.zeros(len(self), np.int32) if self.data.owners is None else self.data.owners
 
-        def many(counts: NDArray[Any]) -> NDArray[Any]:
+        def many(counts: NDArray[Any]) -> Any:
             nearest = np.rint(counts * share)
             return np.minimum(nearest if nearest.any() else 1, counts - 1)
 

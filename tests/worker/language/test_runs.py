@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import fluffle as fl
+from fluffle.commands.init import write_start
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
@@ -138,3 +140,14 @@ def test_a_task_that_does_not_fit_is_refused_before_the_run(tiny: Path) -> None:
     encoder = transformers.BertForMaskedLM(config)
     with pytest.raises(fl.UserError, match="is no causal language model"):
         fl.one_turn(task=fl.language_task(encoder, ROWS, tokenizer=tiny))
+
+
+def test_the_first_project_runs_with_a_base_in_its_folder(tiny: Path, tmp_path: Path) -> None:
+    write_start(tmp_path, "language")
+    shutil.copytree(tiny, tmp_path / "HuggingFaceTB" / "SmolLM2-135M-Instruct")
+    fl.run(tmp_path / "experiment.toml", versions=2, out=tmp_path / "run", **QUICK)
+    run = fl.load(tmp_path / "run")
+    assert sorted(run.clients["name"]) == ["east", "north", "south", "west"]
+    losses = run.history["loss"].dropna()
+    assert losses.iloc[-1] < losses.iloc[0]
+    assert isinstance(run.generate("Who is your librarian?", max_new_tokens=2), str)
