@@ -91,7 +91,7 @@ test-brokers: $(DEV) ## Test with several versions of RabbitMQ (hours; VERSIONS=
 test-oldest: $(DEV) ## Test with the oldest packages that pyproject.toml allows
 	@scripts/test-oldest $(ARGS)
 
-test-pretrained: $(DEV) ## Fine-tune the pretrained models in examples/ (four minutes)
+test-pretrained: $(DEV) ## Fine-tune the model of KerasHub in examples/
 	@scripts/test-pretrained $(ARGS)
 
 test-compose: $(DEV) ## Build the image and test compose.yaml (six minutes; needs Docker)
