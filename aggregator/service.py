@@ -156,6 +156,11 @@ class AggregatorService:
         return self._leader.presence if self._leader else None
 
     @property
+    def elapsed_s(self) -> float:
+        """The run's duration so far, by its own clock."""
+        return self._leader.coordinator.elapsed_s(self._run.now()) if self._leader else 0.0
+
+    @property
     def call_at(self) -> float:
         """The time of the coordinator's next timer."""
         return self._leader.call_at if self._leader else 0.0

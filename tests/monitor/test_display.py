@@ -14,8 +14,9 @@ from fluffle.aggregator.ledger.view import opened
 from fluffle.base import logs
 from fluffle.broker import Envelope
 from fluffle.monitor.display import Display, print_summary, readable
-from fluffle.monitor.pace import Pace
+from fluffle.monitor.pace import Pace, expected_end
 from fluffle.schemas import Assignment, Evaluation, RunStamp
+from fluffle.schemas.experiment import ExperimentTable
 from fluffle.worker.datasets import Source, cache
 from tests.aggregator.scripted import Federation
 from tests.worker.test_datasets import absent, good, recipe
@@ -117,6 +118,12 @@ def test_the_pace_falls_while_a_version_is_overdue_and_forgets_a_slow_beginning(
         pace.see(100 + version, version, updates=version)
     assert pace.rates(130, last_version=40) == pytest.approx((1, 10))
     assert pace.rates(146, last_version=40) == pytest.approx((0.5, 19))
+
+
+@pytest.mark.parametrize(("minutes", "end"), [(None, 1000), (4.0, 40), (400.0, 1000)])
+def test_the_time_left_ends_with_the_versions_or_the_minutes(minutes, end) -> None:
+    table = ExperimentTable(versions=1000, max_minutes=minutes)
+    assert expected_end(table, version=10, elapsed_s=60.0) == end
 
 
 def test_a_run_that_was_stopped_says_so_and_its_report_line_can_be_pasted(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from fluffle.base.sizes import MB, human_bytes
 from fluffle.base.terminal import ALIKE
 from fluffle.monitor.decline import decline_in, decline_warning
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
-from fluffle.monitor.pace import Pace
+from fluffle.monitor.pace import Pace, expected_end
 from fluffle.monitor.participation import participation_rows
 from fluffle.monitor.standstill import rejected_text
 from fluffle.schemas.criterion import criterion_of, metric_text
@@ -168,7 +168,8 @@ class Display:
             measured = [(f"global model's {name}", value) for name, value in measured]
         versions = experiment.experiment.versions
         buffered = now.buffer.size
-        rates = self._pace.rates(time.monotonic(), versions)
+        end = expected_end(experiment.experiment, now.version, service.elapsed_s)
+        rates = self._pace.rates(time.monotonic(), end)
         of_quorum = f"of {experiment.quorum}" if experiment.aggregation.has_quorum else "updates"
         slots = f"{presence.workers} with {presence.slots} slots" if presence else ""
         return [

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
+from fluffle.schemas.experiment import ExperimentTable
+
 #: The pace is measured over at least so many seconds, and at least so many versions.
 _SECONDS = 15.0
 _VERSIONS = 5
@@ -23,6 +25,13 @@ class Rates(NamedTuple):
     left_s: float
 
 
+def expected_end(table: ExperimentTable, version: int, elapsed_s: float) -> float:
+    """Returns the version with which a run will end, if it keeps its pace by its own clock."""
+    if table.max_minutes is None or version < 1 or elapsed_s <= 0:
+        return table.versions
+    return min(table.versions, version * 60 * table.max_minutes / elapsed_s)
+
+
 class Pace:
     """Measures from version to version, because a version may take a moment or hours."""
 
@@ -38,7 +47,7 @@ class Pace:
         while len(marks) > _VERSIONS + 1 and now - marks[1].at >= _SECONDS:
             marks.popleft()
 
-    def rates(self, now: float, last_version: int) -> Rates | None:
+    def rates(self, now: float, last_version: float) -> Rates | None:
         """Returns the rates; None until versions were seen for a second."""
         if not self._marks or self._marks[-1].at - self._marks[0].at < 1:
             return None

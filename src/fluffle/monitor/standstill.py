@@ -124,9 +124,10 @@ def _why_silent(live: RunStatus) -> str:
 
 
 def rejected_text(rejected: Mapping[str, int]) -> str:
-    """Returns the number of rejected messages, and how many of them are not of this run."""
-    leftovers = rejected.get(_LEFTOVER, 0)
-    more = f" ({leftovers} left over from another run)" if leftovers else ""
+    """Returns the number of rejected messages, and of those that are normal in a run."""
+    harmless = {"late": "came too late", _LEFTOVER: "left over from another run"}
+    parts = [f"{rejected[why]} {words}" for why, words in harmless.items() if rejected.get(why)]
+    more = f" ({', '.join(parts)})" if parts else ""
     return f"{sum(rejected.values())} rejected{more}"
 
 

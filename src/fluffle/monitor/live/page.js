@@ -148,6 +148,7 @@ function metricTile(curves) {
 function tiles(run) {
   const rejected = run.rejected.reduce((sum, [, times]) => sum + times, run.rejected_more);
   const leftovers = new Map(run.rejected).get('unknown_run') ?? 0;
+  const late = new Map(run.rejected).get('late') ?? 0;
   const goes = run.status === 'running' && (run.live ? beats(run) : !silence(run));
   const pace = run.pace_s === null || run.virtual ? '' : `${span(run.pace_s)} a version`;
   at('tiles').replaceChildren(
@@ -157,8 +158,9 @@ function tiles(run) {
     tile('updates counted', count(run.counted), run.counted ? `mean staleness ${short(run.mean_staleness)}` : ''),
     run.failures > run.dropouts ? tile('failures', count(run.failures), `and ${several(run.dropouts, 'dropout')}`, 'warn')
       : tile('dropouts', count(run.dropouts), `and ${several(run.failures, 'failure')}`),
-    tile('rejected', count(rejected), leftovers ? `${count(leftovers)} of another run` : `and ${several(run.duplicates, 'duplicate')}`,
-      rejected > leftovers ? 'warn' : ''));
+    tile('rejected', count(rejected), leftovers ? `${count(leftovers)} of another run`
+      : late ? `${count(late)} came too late` : `and ${several(run.duplicates, 'duplicate')}`,
+      rejected > leftovers + late ? 'warn' : ''));
 }
 
 function meters(run) {

@@ -25,6 +25,7 @@ from fluffle.aggregator.observers.status import LIVE
 from fluffle.base.errors import describe
 from fluffle.config.differences import shortened
 from fluffle.monitor.live.timeline import timeline_of
+from fluffle.monitor.pace import expected_end
 from fluffle.monitor.standstill import why_it_waits
 from fluffle.schemas import UserError
 from fluffle.schemas.criterion import Criterion
@@ -157,7 +158,7 @@ class RunReading:
         self._site_curves = {site.name: self._curves_of(site, ledger) for site in self._sites()}
         reasons = [*now.rejected.items()]  # the most frequent come first
         settings = now.experiment
-        left = max(0, settings.experiment.versions - now.version)
+        left = max(0, expected_end(settings.experiment, now.version, now.elapsed_s) - now.version)
         timeline = timeline_of(ledger, now)
         for client in timeline["clients"]:
             client["name"] = _cut(client["name"])
