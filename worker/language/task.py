@@ -140,7 +140,7 @@ class LanguageTask(TorchTask, label=GROUP):
         self._has_told = True
         return self.request.base.made(material.folder, material.tokenizer, material.classes, tells)
 
-    def dataset(self) -> Texts:
+    def dataset(self) -> Any:
         texts = self.material.texts("dataset")
         if self.clients and self.partition.kind in BY_LABEL and not texts.data.classes:
             raise UserError(
@@ -149,7 +149,7 @@ class LanguageTask(TorchTask, label=GROUP):
             )
         return texts
 
-    def test(self) -> Texts:
+    def test(self) -> Any:
         return self.material.texts("test")
 
     def collate(self, items: list[Any]) -> dict[str, Any]:
