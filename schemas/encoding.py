@@ -55,6 +55,8 @@ class Encoding(BaseModel, frozen=True, extra="forbid"):
     """How the columns of a table become a model's inputs, in order."""
 
     columns: tuple[ColumnEncoding, ...] = Field(min_length=1)
+    #: The names of the target's classes, in the order of their numbers. () for numbers.
+    classes: tuple[str, ...] = ()
 
     @property
     def features(self) -> tuple[str, ...]:
@@ -65,6 +67,10 @@ class Encoding(BaseModel, frozen=True, extra="forbid"):
     def inputs(self) -> tuple[str, ...]:
         """The names of the model's inputs, such as ``age``, ``age is missing`` and ``sex=f``."""
         return tuple(name for column in self.columns for name in column.inputs)
+
+    def with_classes(self, classes: tuple[str, ...]) -> Self:
+        """Returns the same encoding for a target with these classes."""
+        return self.model_copy(update={"classes": classes})
 
     def as_json(self) -> str:
         """Returns the text of a file that ``like=`` of a reader takes."""

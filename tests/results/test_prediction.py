@@ -119,3 +119,20 @@ def test_pytorch_predicts_after_preprocess(tmp_path: Path) -> None:
     run = simulate(tmp_path, task, partition="natural")
     expected = run.model(torch.from_numpy(EXPECTED * 2)).detach()
     np.testing.assert_allclose(run.predict(NEW), expected, atol=1e-4)
+
+
+@pytest.mark.parametrize("method", ["test", "held_out"])
+@pytest.mark.parametrize("how", ["like=self.data", "features=['weight']"])
+def test_an_array_task_is_told_of_classes_with_two_numbers(
+    method: str, how: str, tmp_path: Path, said: list[str]
+) -> None:
+    patients().to_csv(tmp_path / "held-out.csv", index=False)
+    code = TASK.replace("self.data.y).mean()", f"self.{method}().y).mean()")
+    code += f"""
+    def {method}(self):
+        file = self.data_dir / "held-out.csv"
+        return fl.read_csv(file, target="ill", target_kind="classes", {how}).examples
+"""
+    linear_run(tmp_path, {"features": ["weight"], "classes": ["1", "0"]}, code)
+    warned = [line for line in said if "as 0, 1, but dataset() as 1, 0" in line and "like=" in line]
+    assert bool(warned) == ("like" not in how)

@@ -190,7 +190,7 @@ class ClientData:
     @property
     def encoding(self) -> Encoding | None:
         """How a table's columns have become ``x``; None if ``x`` has them as they are."""
-        return None if self.encoded is None else self.encoded.encoding
+        return None if self.encoded is None else self.encoded.encoding.with_classes(self.classes)
 
     def split(self, test: float, seed: int = 0) -> tuple[ClientData, ClientData]:
         """Set aside some of each client's examples at random. ``test`` is their share. Returns the

@@ -8,18 +8,20 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from fluffle.worker.data.declared import in_class_order
 
-#: The largest number of characters in a whole number.
+#: The largest number of characters in a number.
 _LONGEST = 100
 
 
 def alike(word: str) -> str:
     """Returns a form of the word that is the same for all its spellings. Spellings have the same
     form if they differ only in letter case, blanks, kinds of dashes, a final period, zeros
-    that a program adds to a whole number or removes, or the time ``00:00`` after a date.
+    that a program adds to a number or removes, or the time ``00:00`` after a date.
     """
     bare = " ".join(unicodedata.normalize("NFKC", word).casefold().split()).rstrip(".")
     bare = re.sub("[‐‑‒–—−]", "-", bare)
-    bare = re.sub(r"^(-?)0*(\d+)(?:\.0+)?$", r"\1\2", bare) if len(bare) <= _LONGEST else bare
+    if len(bare) <= _LONGEST:
+        bare = re.sub(r"^(-?)0*(\d+)(?:\.0+)?$", r"\1\2", bare)
+        bare = re.sub(r"^(-?\d+\.\d*[1-9])0+$", r"\1", bare)
     return re.sub(r"(?<=\d)[t ]00:00(?::00(?:\.0+)?)?$", "", bare)
 
 

@@ -81,7 +81,7 @@ def read_npz(
             )
         data = ClientData.by_name(first.x, first.y, first.clients, str(path))
         if client is not None and first.clients is not None:
-            doubts += doubts_about(client, first.clients.astype(str), "client", can_drop=False)
+            doubts += doubts_about(client, first.clients.astype(str), "client")
         left_out = first.others
     facts = [
         several(len(data.y), "example"),

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, NamedTuple, NoReturn
@@ -21,7 +21,8 @@ from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.data.raw_table import Rule
 from fluffle.worker.files import arrow, cells
-from fluffle.worker.files.rows import example_rows
+from fluffle.worker.files.dropping import to_drop
+from fluffle.worker.files.rows import example_rows, rows_of_empty_cells
 from fluffle.worker.files.sheets import ENCODE, ColumnRequest, NoRows, Sheet, same_name
 from fluffle.worker.files.understood import several, some
 
@@ -35,6 +36,7 @@ _THOUSAND = r"^\s*[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}\s*$"
 _SHORTENED = re.compile(r"\d(?:[.,]\d+)?E\+\d+|\d{16}\.0", re.IGNORECASE)
 #: The number of rows in which Fluffle looks for codes that begin with a zero.
 _SAMPLE = 1000
+_WITH_COMMA = re.compile(r"-?[0-9]+,[0-9]+")
 _CODE = re.compile(r"0[0-9]+")
 #: The limit up to which float32 can represent all whole numbers exactly.
 _EXACT = 2**24
@@ -129,24 +131,53 @@ class FileTable:
         return features, left_out
 
     def use(self, features: Sequence[Rule]) -> None:
-        """Set the features, and leave out the rows that ``drop_rows_with`` names. Only cells of the
-        features, the targets and the client count. Raises: UserError.
+        """Set the features, and leave out the rows that ``drop_rows_with`` names. Unless it names
+        columns, the cells of the features, the targets and the client count. Raises: UserError.
         """
         self.rules = {self._place(rule.column.name): rule for rule in features}
         self._numeric.update(
             at for at, rule in self.rules.items() if rule.column.categories is None
         )
-        for cell in map(str, self.wanted.drop_rows_with):
+        for cell, places in self._dropped():
             has_cell = np.zeros(len(self.rows), bool)
-            for place in self._numeric | self._named | self.rules.keys():
+            for place in places:
                 column = arrow.cells_of(self.sheet.columns[place], self.rows)
                 found = arrow.equal_to(column, cell) | arrow.bare(column, cell + cells.OWN)
                 self.missing[self.sheet.names[place]] += int(found.sum())
                 has_cell |= found
+                if found.any():
+                    self._doubt_dropping(place, cell)
             self.rows = self.rows[~has_cell]
             self.left_out[f"row with {cell or 'an empty cell'}"] += int(has_cell.sum())
         if not len(self.rows):
             raise NoRows(f"{self.source} has no rows except those that drop_rows_with= leaves out")
+
+    def keep_empty_rows(self, at_end: bool) -> None:
+        """Make rows of empty cells examples, too. at_end: also those at the end of the table."""
+        if self.left_out["empty row"]:
+            empty = rows_of_empty_cells(self.sheet, int(self.rows[-1]), at_end)
+            self.rows = np.union1d(self.rows, empty)
+            self.left_out["empty row"] -= len(empty)
+
+    def _dropped(self) -> list[tuple[str, set[int]]]:
+        """Returns each cell of ``drop_rows_with``, and the places of the columns that count."""
+        given = self.wanted.drop_rows_with
+        if isinstance(given, Mapping):
+            return [(str(cell), {self._place(name)}) for name in given for cell in given[name]]
+        return [(str(cell), self._numeric | self._named | self.rules.keys()) for cell in given]
+
+    def _doubt_dropping(self, place: int, cell: str) -> None:
+        """Warn if rows are left out for a cell that ``fill`` is meant for."""
+        rule = self.rules.get(place)
+        if rule is None or isinstance(self.wanted.drop_rows_with, Mapping):
+            return
+        has_fill = rule.column.fill is not None or "fill" in rule.to_learn
+        doubt = (
+            "drop_rows_with= also leaves out rows that fill= would fill. To keep them, name the "
+            f"columns, as in drop_rows_with={{{self.wanted.targets[0]!r}: [{cell!r}]}}"
+        )
+        if has_fill and cells.is_missing(cell) and doubt not in self.doubts:
+            self.doubts.append(doubt)
 
     def with_words(self) -> list[str]:
         """Returns the features that begin with only words, or are already read as categories."""
@@ -176,6 +207,12 @@ class FileTable:
         if self.sheet.mark or not any("," in word for word in words):
             return {"."}
         return self._marks_in(range(len(self.sheet.columns)))
+
+    @property
+    def has_decimal_comma(self) -> bool:
+        """Whether the user, or else the columns of numbers, say so."""
+        mark = self.wanted.decimal or self.sheet.mark
+        return mark == "," if mark else self._marks_in_use == {","}
 
     @cached_property
     def _marks_in_use(self) -> set[str]:
@@ -374,7 +411,15 @@ class Column:
     def words(self) -> tuple[list[str], NDArray[Any]]:
         """Returns categories, and each row's place among them. Raises: UserError."""
         distinct, rows = self._coded_names()
-        return [*map(cells.category, distinct)], rows
+        return [self._category(word) for word in distinct], rows
+
+    def _category(self, cell: str) -> str:
+        """A number with a decimal comma gets a point, unless the user has listed it as it is."""
+        word = cells.category(cell)
+        listed = self._table.rules[self._place].column.categories or ()
+        if _WITH_COMMA.fullmatch(word) and word not in listed and self._table.has_decimal_comma:
+            return word.replace(",", ".")
+        return word
 
     def clients(self) -> NDArray[np.str_]:
         """Returns the clients' names as the file spells them. Raises: UserError."""
@@ -562,7 +607,7 @@ class Column:
         rows = several(int((array == placeholder).sum()), "row")
         said = f"{placeholder} in {rows} is read as a number"
         rule = self._table.rules.get(self._place)
-        remedy = f"add drop_rows_with=['{placeholder}']"
+        remedy = f"add {self._to_drop(str(placeholder))}"
         if rule is not None and self._table.wanted.is_like:
             remedy = "empty these cells"
         elif rule is not None and rule.takes_gaps:
@@ -582,7 +627,7 @@ class Column:
 
     def _correct(self, cell: str) -> str:
         table = self._table
-        said = f"Correct the cell, or leave out such rows with drop_rows_with=[{cell!r}]."
+        said = f"Correct the cell, or leave out such rows with {self._to_drop(cell)}."
         if table.wanted.only_inputs:
             said = "Correct the cell."
         rule = table.rules.get(self._place)
@@ -597,6 +642,9 @@ class Column:
         if any(one.takes_gaps and one.column.categories is None for one in table.rules.values()):
             return f"{said} To fill such cells, add {self._name!r}: 'mean' to fill=."
         return f"{said} To fill such cells, add fill='mean'."
+
+    def _to_drop(self, cell: str) -> str:
+        return to_drop(self._table.wanted, self._table.rules.values(), self._name, cell)
 
     def _as_categories(self) -> str:
         """Returns the remedy for all features with words at once."""

@@ -62,6 +62,11 @@ class EncodingRequest:
             )
         return self.given.features
 
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The classes that ``like`` has. Raises: UserError."""
+        return () if self.given is None else self.given.classes
+
     def names(self, column: str) -> bool:
         """Returns whether an argument names this column."""
         return any(same_name(column) in named for named in self._named.values())
@@ -226,7 +231,7 @@ def _encoding_in(like: object) -> Encoding:
     if isinstance(like, Encoding):
         return like
     if isinstance(like, ClientData) and like.columns:
-        return like.encoding or plain_encoding(like.columns)
+        return like.encoding or plain_encoding(like.columns).with_classes(like.classes)
     if not isinstance(like, str | Path):
         raise UserError(
             "like= must be a table that a reader has returned, its encoding, or a file such as "

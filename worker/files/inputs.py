@@ -62,6 +62,9 @@ def read_inputs(
 
     found = FileTable(source, opened(Path(source), read), _only(wanted, decimal))
     features = Features(request.rules(wanted, source))
+    # The caller matches predictions to rows by position. Spreadsheets add empty rows at the end,
+    # which are no reason to refuse a table.
+    found.keep_empty_rows(at_end=all(rule.takes_gaps for rule in features.rules))
     values, units = features.read(found)
     encoded = features.encoded(values, units, source)
     doubts = [*doubts_about_words(encoded), *found.doubts] if encoded else found.doubts

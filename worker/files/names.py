@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,17 +26,22 @@ def without_point_zero(names: NDArray[np.str_]) -> NDArray[np.str_]:
     return np.array(words, np.str_)[rows]
 
 
-def doubts_about(column: str, names: NDArray[np.str_], kind: str, can_drop: bool) -> Iterator[str]:
+def doubts_about(
+    column: str,
+    names: NDArray[np.str_],
+    kind: str,
+    dropping: Callable[[str, str], str] | None = None,
+) -> Iterator[str]:
     """Yields a warning for each name that may stand for a missing value or for another name.
 
     names: the name in each row. kind: "class" or "client".
-    can_drop: whether the reader has the argument ``drop_rows_with``.
+    dropping: returns the reader's argument that leaves out a column's cell, if it has one.
     """
     distinct, counts = np.unique(names, return_counts=True)
     words: list[str] = distinct.tolist()
     for word, count in zip(words, counts.tolist(), strict=True):
         if cells.may_be_missing(word):
-            remedy = f"add drop_rows_with=[{word!r}]" if can_drop else "remove these rows"
+            remedy = f"add {dropping(column, word)}" if dropping else "remove these rows"
             yield (
                 f"{column}: {word} in {several(count, 'row')} is read as a {kind}. If it means a "
                 f"missing value, {remedy}"

@@ -64,6 +64,18 @@ def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], di
     return rows[: len(rows) - totals], left_out
 
 
+def rows_of_empty_cells(sheet: Sheet, last: int, at_end: bool) -> NDArray[np.int64]:
+    """Returns the rows such as ``,,,``, of which pandas would also make a row.
+
+    last: the last other example. at_end: whether rows below it count, if only such rows follow.
+    """
+    rows = np.arange(len(sheet.columns[0]))
+    empty = _like(sheet, rows, [""] * len(sheet.names))
+    if not (at_end and np.isin(rows[last + 1 :], empty).all()):
+        empty = empty[empty < last]
+    return np.setdiff1d(empty, np.array(sheet.blank_lines(), np.int64)) if len(empty) else empty
+
+
 def _could_be_example(names: list[str]) -> bool:
     """Returns whether a header has only numbers, as pandas writes it for columns without names."""
     return bool(names[0]) and all(cells.number(name) for name in names if name)

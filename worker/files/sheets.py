@@ -6,7 +6,7 @@ import itertools
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
@@ -26,6 +26,8 @@ TOTAL = re.compile(
 )
 
 TargetKind = Literal["classes", "numbers"]
+#: Cells for all columns that are read, or by column.
+Dropped = Sequence[str] | Mapping[str, Sequence[str]]
 
 
 class NoRows(UserError):
@@ -60,6 +62,8 @@ class Sheet:
     from_folders: frozenset[str] = frozenset()
     #: Whether every row is an example, even an empty one.
     has_only_examples: bool = False
+    #: A function that returns the rows that are blank lines of a text, without any delimiter.
+    blank_lines: Callable[[], list[int]] = list
     #: Whether the names come from a line that could be the first row.
     may_lack_header: bool = False
 
@@ -75,11 +79,13 @@ class ColumnRequest:
     decimal: str | None
     target_kind: TargetKind | None
     class_order: ClassOrder
-    drop_rows_with: Sequence[str]
+    drop_rows_with: Dropped
     keep_index: bool
     keep_totals: bool
     #: Whether the features follow the encoding of other data.
     is_like: bool = False
+    #: Whether ``classes`` come from these other data.
+    has_classes_of_like: bool = False
     #: Whether the table is read for predictions, without a target.
     only_inputs: bool = False
 
@@ -88,6 +94,11 @@ class ColumnRequest:
             self.features = [self.features]
         if isinstance(self.drop_rows_with, str):
             self.drop_rows_with = [self.drop_rows_with]
+        if isinstance(self.drop_rows_with, Mapping):
+            self.drop_rows_with = {
+                str(name): [*cells] if _is_list(cells) else [cells]
+                for name, cells in self.drop_rows_with.items()
+            }
         self.targets = [self.target] if isinstance(self.target, str) else list(self.target)
         if not self.targets and not self.only_inputs:
             raise UserError("target= is empty. Name the column to learn.")
@@ -102,9 +113,19 @@ class ColumnRequest:
         check_class_order(self.class_order)
 
     @property
+    def may_take_classes(self) -> bool:
+        """Whether the arguments leave the target's classes to ``like``."""
+        is_open = self.classes is None and self.target_kind != "numbers"
+        return is_open and isinstance(self.target, str)
+
+    @property
     def named(self) -> list[str]:
         """The names of all columns that the user has named."""
         return [*self.targets, *filter(None, [self.client]), *(self.features or ())]
+
+
+def _is_list(cells: Any) -> bool:
+    return isinstance(cells, Iterable) and not isinstance(cells, str)
 
 
 class Header(NamedTuple):

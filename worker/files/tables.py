@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -18,6 +19,7 @@ from fluffle.worker.data.client_data import ClientData, doubts_about_empty
 from fluffle.worker.data.declared import PART, ClassOrder, check_declared, numbered
 from fluffle.worker.data.origins import checksum_of
 from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.files.dropping import to_drop
 from fluffle.worker.files.encoding_request import (
     Categories,
     EncodingRequest,
@@ -42,7 +44,7 @@ from fluffle.worker.files.folders import (
 from fluffle.worker.files.names import doubts_about, without_point_zero
 from fluffle.worker.files.partitioned import cells_in_path, partitioned_paths
 from fluffle.worker.files.remembered import remembered
-from fluffle.worker.files.sheets import ColumnRequest, NoRows, Sheet, TargetKind, same_name
+from fluffle.worker.files.sheets import ColumnRequest, Dropped, NoRows, Sheet, TargetKind, same_name
 from fluffle.worker.files.understood import (
     counts_rows,
     is_code_of,
@@ -91,7 +93,7 @@ def read_csv(
     names: Sequence[str] | None = None,
     target_kind: TargetKind | None = None,
     class_order: ClassOrder = "value",
-    drop_rows_with: Sequence[str] = (),
+    drop_rows_with: Dropped = (),
     keep_index: bool = False,
     keep_totals: bool = False,
     files: str | Sequence[str] | None = None,
@@ -115,7 +117,8 @@ def read_csv(
     standardize: the features to scale to mean 0 and deviation 1: True for all numbers, ["age"], or
         with the mean and the deviation, {"age": (60, 10)}.
     like: the training data, their ``encoding``, or a file such as ``model.encoding.json``. The
-        table gets the same features, categories and means.
+        table gets the same features, categories and means, and without ``classes`` the same
+        classes.
     delimiter, decimal, encoding: such as ";", "," and "cp1252"; default: found in the file.
     sheet: the workbook's sheet. Default: the sheet that has the columns.
     names: the names of all columns, in order, if the table has no header.
@@ -123,6 +126,7 @@ def read_csv(
         ``1,234.5`` or ``5 kg``, or true or false. Codes such as ``007`` and words are classes.
     class_order: "value" sorts classes that are numbers as 1, 2, 10, and "text" as 1, 10, 2.
     drop_rows_with: cells such as ["", "NA"]. A row is left out if a column that is read has one.
+        With {"ward": [""]}, only this column counts.
     keep_index: whether row numbers and pandas' index are features.
     keep_totals: whether rows that look like totals are examples.
     files: the files to read in a folder, as patterns: "*.xlsx", or "!notes.csv" to leave one out.
@@ -184,7 +188,7 @@ def read_parquet(
     decimal: str | None = None,
     target_kind: TargetKind | None = None,
     class_order: ClassOrder = "value",
-    drop_rows_with: Sequence[str] = (),
+    drop_rows_with: Dropped = (),
     keep_index: bool = False,
     keep_totals: bool = False,
     files: str | Sequence[str] | None = None,
@@ -241,7 +245,7 @@ def read_frame(
     decimal: str | None = None,
     target_kind: TargetKind | None = None,
     class_order: ClassOrder = "value",
-    drop_rows_with: Sequence[str] = (),
+    drop_rows_with: Dropped = (),
     keep_index: bool = False,
     keep_totals: bool = False,
 ) -> ClientData:
@@ -420,6 +424,8 @@ def _read(
     path = source.path
     files = source.choice.files
     wanted = replace(wanted, client=source.client)
+    if request.classes and wanted.may_take_classes:
+        wanted = replace(wanted, classes=request.classes, has_classes_of_like=True)
     check_declared("columns", 'features=["age", "stay"]', wanted.features, path)
     with needs("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.columns import FileTable
@@ -473,10 +479,14 @@ def _joined(source: _Source, wanted: ColumnRequest, reading: _Reading) -> Client
     parts = reading.parts
     path = str(source.path)
     y = np.concatenate([part.y for part in parts])
+    assert reading.features is not None
+    dropping = partial(to_drop, wanted, reading.features.rules)
     classes: tuple[str, ...] = ()
     if parts[0].has_words:
         if wanted.classes is None and wanted.target_kind is None:
-            reading.doubts += doubts_about(wanted.targets[0], y, "class", can_drop=True)
+            reading.doubts += doubts_about(wanted.targets[0], y, "class", dropping)
+        if wanted.has_classes_of_like:
+            _check_like_classes(y, wanted, path)
         y, classes = numbered(
             y, wanted.classes, path, target=str(wanted.target), order=wanted.class_order
         )
@@ -487,9 +497,20 @@ def _joined(source: _Source, wanted: ColumnRequest, reading: _Reading) -> Client
         clients = np.concatenate([part.clients for part in parts])
     if wanted.client is not None and clients is not None:
         clients = without_point_zero(clients)
-        reading.doubts += doubts_about(wanted.client, clients, "client", can_drop=True)
+        reading.doubts += doubts_about(wanted.client, clients, "client", dropping)
     x = np.concatenate([part.x for part in parts])
     return ClientData.by_name(x, y, clients, path, classes)
+
+
+def _check_like_classes(y: NDArray[np.str_], wanted: ColumnRequest, path: str) -> None:
+    """Raises: UserError for a class that the training data lack."""
+    known = wanted.classes or ()
+    if others := [name for name in np.unique(y).tolist() if name not in known]:
+        raise UserError(
+            f"{path}: {wanted.target} has the class {others[0]!r}, but like= has only "
+            f"{some(known)}. Correct it, or add it to classes=[…] of the training data. For "
+            'another kind of target, write classes=[…] or target_kind="numbers" here.'
+        )
 
 
 def _copies(parts: Sequence[_Part]) -> Iterator[str]:

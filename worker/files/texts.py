@@ -273,6 +273,12 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
                 row += 1
         return f"line {line(row)}"
 
+    def blank_lines() -> list[int]:
+        below = itertools.islice(_records(text, delimiter), place + 1, None)
+        aside = {number for number, _ in odd}
+        rows = (record for number, record in enumerate(below, 1) if number not in aside)
+        return [row for row, record in enumerate(rows) if not record.cells]
+
     lines = max(text.count(end, following.start) for end in (b"\n", b"\r"))
     if b'"' in text and lines > len(table) + len(odd):
         # The file has more lines than rows. Either some cells have several lines on purpose, or a
@@ -283,7 +289,8 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
     left_out["line above the header"] = above
     # If commas separate the cells, the decimal mark is a point.
     mark = "." if delimiter == "," else None
-    return Sheet(names, [*map(_without_formula, table.columns)], where, left_out, mark)
+    texts = [*map(_without_formula, table.columns)]
+    return Sheet(names, texts, where, left_out, mark, blank_lines=blank_lines)
 
 
 def _has_row_names(width: int, rows: Sequence[_Record], text: bytes, delimiter: str) -> bool:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 
 #: The first bytes of formats that are not text tables.
@@ -43,6 +44,9 @@ _TEXTS = {
 }
 #: ARFF often begins with a long description.
 _ARFF = re.compile(rb"(?:\xef\xbb\xbf)?(?:\s|%[^\r\n]*+)*+@relation\b", re.IGNORECASE)
+_ATTRIBUTE = re.compile(
+    rb"""^[ \t]*@attribute[ \t]+(?:'([^'\n]*)'|"([^"\n]*)"|([^\s{]+))""", re.I | re.M
+)
 #: The errors that libraries raise for archives that are damaged, encrypted or of another kind.
 BROKEN = (
     EOFError,
@@ -73,14 +77,18 @@ def unpacked(file: Path, wanted: Sequence[str]) -> bytes:
             raise UserError(f"{file} is not a text file with a table. It is {what}.")
     if _ARFF.match(data):
         raise UserError(
-            f"{file} is ARFF, the format of Weka and OpenML. Save the table as CSV, or use "
-            "fl.read_frame(pandas.DataFrame(scipy.io.arff.loadarff(FILE)[0]), target=…)."
+            f"{file} is ARFF, the format of Weka and OpenML. Save the lines below @data as a CSV "
+            f"file, and read it with names={printable(repr(_attributes(data)), 2000)}."
         )
     head = data[:500].lstrip(b"\xef\xbb\xbf \r\n\t").lower()
     for starts, said in _TEXTS.items():
         if head.startswith(starts):
             raise UserError(f"{file} {said}")
     return data
+
+
+def _attributes(arff: bytes) -> list[str]:
+    return [b"".join(name).decode(errors="replace") for name in _ATTRIBUTE.findall(arff)]
 
 
 def is_workbook(data: bytes) -> bool:

@@ -59,11 +59,21 @@ def _facts_of_part(
     columns = next((names for names in known if (len(names),) == width), ())
     names = {
         "columns": names_of(task.columns) or columns,
-        "classes": names_of(task.classes) or origin_of(y).classes,
+        "classes": _classes(task, examples),
         "units": origin_of(x).units,
     }
     are_as_read = is_as_read(x) and columns_of(x) == names["columns"]
-    return facts.model_copy(update=names | {"encoding": encoding_of(x), "are_as_read": are_as_read})
+    encoding = _encoding(task, examples)
+    return facts.model_copy(update=names | {"encoding": encoding, "are_as_read": are_as_read})
+
+
+def _classes(task: Task, examples: Examples) -> tuple[str, ...]:
+    return names_of(task.classes) or origin_of(examples.y).classes
+
+
+def _encoding(task: Task, examples: Examples) -> Encoding | None:
+    encoding = encoding_of(examples.x)
+    return None if encoding is None else encoding.with_classes(_classes(task, examples))
 
 
 def encoding_at_site(task: Task, part: str) -> Encoding | None:
@@ -73,7 +83,7 @@ def encoding_at_site(task: Task, part: str) -> Encoding | None:
     part: the method that returns examples here, such as "test".
     """
     with suppress(Exception), at_site():  # a model is saved without its data, too
-        return encoding_of(examples_of(task, part).x)
+        return _encoding(task, examples_of(task, part))
     return None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 import fluffle as fl
 from fluffle import UserError
+from fluffle.worker.data.declared import among_sites
 from tests.worker.files.test_tables import save_workbook
 
 ALL: dict[str, Any] = {
@@ -218,7 +220,7 @@ MANY = "id,y\n" + "".join(f"p{n},0\n" for n in range(1001))
         ("a,y\n1,0\n-9.0,1\n", {"missing": [-9]}, "line 3, column 'a': '-9.0' is a missing value"),
         ("a,y\n1,0\nn.d.,1\n", {"fill": 0}, "add missing=['n.d.']."),
         ("a,b,y\n1,,0\n2,,1\n", {"fill": {"b": "mean"}}, "'b' has only empty cells"),
-        ("a,y\n1,0\n2,\n", {"fill": 0}, "drop_rows_with=['']."),
+        ("a,y\n1,0\n2,\n", {"fill": 0}, "drop_rows_with={'y': ['']}."),
         pytest.param(MANY, {"categories": ["id"]}, "more than 1,000 categories", id="many"),
         ("0.5,0.25,A\n0.1,0.75,B\n", {}, "no header, name its 3 columns in names=[…]"),
         ("x,s,e\nx,t,p\n", {}, "no header, name its 3 columns"),
@@ -263,3 +265,71 @@ def test_clients_that_were_read_one_by_one_must_have_one_encoding() -> None:
     second = fl.read_frame(patients(1), target="ill", like=first)
     train, _ = fl.ClientData.of({"a": first.examples, "b": second.examples}).split(0.2)
     assert (train.encoding, train.columns) == (first.encoding, INPUTS)
+
+
+@pytest.mark.parametrize("form", ["frame", "parquet", "folder", "German"])
+@pytest.mark.parametrize("arguments", [ALL, {"features": ["weight"]}])
+def test_like_keeps_the_numbers_of_classes(
+    form: str, arguments: dict[str, Any], tmp_path: Path
+) -> None:
+    frame = patients().replace({"ill": {0: "well", 1: "sick"}})
+    train = fl.read_frame(frame, target="ill", classes=["rare", "well", "sick"], **arguments)
+    likes: list[Any] = [train]
+    if train.encoding is not None:
+        (tmp_path / "e.json").write_text(train.encoding.as_json())
+        likes += [train.encoding, tmp_path / "e.json"]
+    (tmp_path / "data").mkdir()
+    for like in likes:
+        with among_sites():
+            test = saved(form, frame, tmp_path / "data", like=like)
+        assert (test.classes, test.y.tolist()) == (train.classes, train.y.tolist())
+    with pytest.raises(UserError, match="'new', but like= has only rare, well, sick"):
+        fl.read_frame(frame.assign(ill="new"), target="ill", like=train)
+    assert not fl.read_frame(patients(), target="ill", like=train, target_kind="numbers").classes
+
+
+@pytest.mark.parametrize("first", [(), ["-1"], {"a": -1}])
+def test_a_pasted_suggestion_leaves_out_only_the_rows_that_it_is_about(
+    first: Any, tmp_path: Path
+) -> None:
+    text = "a,ward,y\n1,n,0\n,n,1\n3,,1\n5,s,\n-1,s,0\n"
+    arguments = {"client": "ward", "fill": 9, "drop_rows_with": first}
+    for _ in ("y", "ward"):
+        with pytest.raises(UserError) as refusal:
+            read(tmp_path, text, **arguments)
+        pasted = str(refusal.value).partition("drop_rows_with=")[2].rstrip(".")
+        arguments["drop_rows_with"] = ast.literal_eval(pasted)
+    assert read(tmp_path, text, **arguments).x.ravel().tolist() == [1, 9, *[-1] * (not first)]
+    arguments["drop_rows_with"] = [""]
+    assert "rows that fill= would fill" in read(tmp_path, text, **arguments).understood
+    with pytest.raises(UserError, match="has no column 'wart'"):
+        read(tmp_path, text, drop_rows_with={"wart": [""]})
+
+
+@pytest.mark.parametrize("decimal", [",", None])
+def test_a_category_with_a_decimal_comma_is_the_same_number(decimal: Any, tmp_path: Path) -> None:
+    frame = pd.DataFrame({"sg": [1.02, 1.005, 1.02], "age": [1.5, 2, 3], "y": [0, 1, 0]})
+    train = fl.read_frame(frame, target="y", categories=["sg"])
+    text = "sg;age;y\n1,02;1,5;0\n1,005;2;1\n1,020;3;0\n"
+    np.testing.assert_array_equal(read(tmp_path, text, like=train, decimal=decimal).x, train.x)
+
+
+def test_a_row_of_empty_cells_gets_inputs_as_in_a_data_frame(tmp_path: Path) -> None:
+    train = read(tmp_path, "a,b,y\n1,2,0\n3,4,1\n", fill=9)
+    file = tmp_path / "new.csv"
+    file.write_text("a,b\n,\n# note\n1,2\n\n,\n3,\n,\n\n")
+    with pytest.warns(UserWarning, match=r"empty row \(1×\)"):
+        x = fl.read_inputs(file, like=train)
+    np.testing.assert_array_equal(x, pd.read_csv(file, comment="#").fillna(9))
+    plain = read(tmp_path, "a,b,y\n1,2,0\n3,4,1\n")
+    with pytest.raises(UserError, match="line 2, column 'a': the cell is empty"):
+        fl.read_inputs(file, like=plain)
+    file.write_text("a,b\n1,2\n,\n")
+    with pytest.warns(UserWarning, match="empty row"):
+        assert len(fl.read_inputs(file, like=plain)) == 1
+
+
+def test_the_refusal_of_arff_has_the_names_of_the_columns(tmp_path: Path) -> None:
+    text = "@relation r\n@attribute 'a b' numeric\n@ATTRIBUTE y{p,q}\n@data\n1,p\n"
+    with pytest.raises(UserError, match=re.escape("names=['a b', 'y'].")):
+        read(tmp_path, text)

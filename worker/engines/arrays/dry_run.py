@@ -11,6 +11,7 @@ from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables import data
 from fluffle.schemas.tensors import copied, spec
 from fluffle.worker.checks.metrics import check_metrics
+from fluffle.worker.engines.arrays.parts import check_parts
 from fluffle.worker.engines.arrays.trainer import (
     NO_STRAGGLERS,
     accepted,
@@ -77,6 +78,7 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
     check_metrics(dict(metrics), experiment)
     if type(task).dataset is not ArrayTask.dataset and experiment.task.clients:
         trying(task, lambda: first_usable_client(task))
+        check_parts(task, shared.warn)
 
 
 def _warn_about_unknown_statistics(task: ArrayTask, arrays: Collection[str]) -> None:
