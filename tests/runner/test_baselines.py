@@ -13,6 +13,8 @@ from typer.testing import CliRunner
 
 import fluffle as fl
 from fluffle.commands.app import app
+from fluffle.results.report.data import read_run
+from fluffle.results.report.tables import facts
 
 TASK = """
 import numpy as np
@@ -43,6 +45,36 @@ class Line(fl.ArrayTask):
 class Dealing(Line):
     def mine(self, client):
         return np.arange(int(client), 60, 3)
+
+
+class Failing(Line):
+    def __init__(self, bad, where):
+        self.bad = bad, where
+
+    def client_indices(self, client):
+        if self.bad == (client, "indices"):
+            raise OSError("no export")
+        return super().client_indices(client)
+
+    def mine(self, client):
+        indices = self.client_indices(client)
+        if self.bad == (client, "train") or (self.bad[1] == "pooled" and len(indices) == 60):
+            raise OSError("no export")
+        return indices
+
+
+class Wards(Line):
+    def owners(self):
+        return np.arange(60) // 20
+
+    def test_owners(self):
+        return np.arange(40) // 14
+
+
+class MeasuredWards(Wards):
+    def evaluate(self, weights, test_indices=slice(None)):
+        x, y = fl.read_npz(self.data_dir / "rows.npz").examples
+        return {"loss": np.mean((x[60:] @ weights["w"] - y[60:])[test_indices] ** 2)}
 """
 ROWS = np.random.default_rng(0).normal(size=(100, 4))
 ROWS[:, 3] += ROWS[:, :3] @ [1, 2, 3]
@@ -61,12 +93,12 @@ def run_of(task: str = "Line", **more: Any) -> fl.Run:
     return fl.run(task=f"line.py:{task}", clock="virtual", out="run", progress=False, **settings)
 
 
-def loss_after(turns: int, rows: slice, start: float = 0.0) -> float:
+def loss_after(turns: int, rows: slice, start: float = 0.0, test: slice = slice(60, 100)) -> float:
     x, y = ROWS[rows, :3], ROWS[rows, 3]
     w = np.full(3, start)
     for _ in range(turns):
         w -= 0.1 * x.T @ (x @ w - y) / len(y)
-    return float(np.mean((ROWS[60:, :3] @ w - ROWS[60:, 3]) ** 2))
+    return float(np.mean((ROWS[test, :3] @ w - ROWS[test, 3]) ** 2))
 
 
 def printed(*words: str) -> str:
@@ -92,6 +124,9 @@ def test_baselines_have_the_work_of_the_run_and_show_in_clients_tables_and_curve
     lines = [line.get_ydata()[0] for line in figure.axes[0].lines[1:]]
     assert lines == pytest.approx([pooled, np.mean(alone)])
     assert [text.get_text() for text in figure.legends[0].texts] == [*expected]
+    table = facts([read_run(run.folder, "run")])
+    assert float(table["test loss, pooled"][0]) == pytest.approx(pooled, rel=0.01)
+    assert float(table["test loss, alone"][0]) == pytest.approx(np.mean(alone), rel=0.01)
 
 
 def test_a_sweep_has_rows_of_baselines_over_its_seeds() -> None:
@@ -130,3 +165,38 @@ def test_baselines_of_other_data_or_of_an_earlier_version_are_not_shown(said: li
     np.savez("rows.npz", x=ROWS[:, :3], y=-ROWS[:, 3])
     with pytest.raises(fl.UserError, match="The data were changed"):
         fl.baselines(run)
+
+
+@pytest.mark.parametrize(
+    ("bad", "where", "rows"),
+    [("0", "train", slice(60)), ("2", "train", slice(60)), ("0", "indices", slice(20, 60))],
+)
+def test_any_client_may_fail(bad: str, where: str, rows: slice) -> None:
+    parameters = {"task.parameters": {"bad": bad, "where": where}}
+    run = run_of("Failing", mode="concurrent", strategy="fedbuff", **parameters)
+    _, pooled, _ = fl.baselines(run, turns=4)
+    assert pooled["loss"] == pytest.approx(loss_after(4, rows))
+
+
+def test_the_clients_alone_are_kept_if_the_pooled_training_fails(said: list[str]) -> None:
+    run = run_of("Failing", **{"task.parameters": {"bad": "", "where": "pooled"}})
+    assert [row["trained_as"] for row in fl.baselines(run)] == ["federated", "alone"]
+    assert run.clients["alone_loss"].count() == 3
+    assert any("pooled baseline is left out" in line and "no export" in line for line in said)
+
+
+def test_an_array_task_measures_clients_on_their_own_examples() -> None:
+    run = run_of("MeasuredWards", partition="natural")
+    fl.baselines(run)
+    own = [slice(first, first + 14) for first in (60, 74, 88)]
+    alone = [loss_after(6, slice(20 * k, 20 * k + 20), test=own[k]) for k in range(3)]
+    together = [loss_after(6, slice(60), test=rows) for rows in own]
+    assert run.clients["test_examples"].tolist() == [14, 14, 12]
+    assert run.clients["alone_loss"].tolist() == pytest.approx(alone)
+    assert run.clients["pooled_loss"].tolist() == pytest.approx(together)
+    assert run.clients["test_loss"].tolist() == pytest.approx(together, rel=1e-4)
+
+
+def test_baselines_say_if_clients_are_measured_on_all_examples(said: list[str]) -> None:
+    fl.baselines(run_of("Wards", partition="natural"))
+    assert any("measured on all test examples" in line for line in said)

@@ -55,7 +55,8 @@ class ArrayTask(Task):
     its newest training. Fluffle always passes the arrays in the order of ``weights()``.
 
     With the argument ``test_indices=slice(None)``, ``evaluate`` must measure only these examples of
-    ``test()``. A site needs this for the interval of its comparison with training alone.
+    ``test()``. The results of each client need this, and so does the interval of a site's
+    comparison with training alone.
 
     For a strategy of your own, ``train`` may have the arguments ``extras``, ``steps`` and
     ``epochs``, and may return the extras that it sends as a fifth value (docs/own-method.md).

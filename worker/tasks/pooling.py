@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import numpy as np
 
+from fluffle.base.errors import describe
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.task import StreamedTask, Task
+
+_log = logging.getLogger(__name__)
 
 _OWN_EXAMPLES = "the task does not take a client's examples from client_indices(client)"
 
@@ -29,7 +33,14 @@ class PooledIndices:
         )
         if has_no_indices or isinstance(task, StreamedTask):
             raise CannotPool(_OWN_EXAMPLES)
-        parts = [task.client_indices(str(client)) for client in range(task.clients)]
+        parts = []
+        for client in range(task.clients):
+            try:
+                parts.append(task.client_indices(str(client)))
+            except Exception as error:  # the run has trained without this client, too
+                _log.warning(f"The pooled examples lack client {client}: {describe(error)}")
+        if not parts:
+            raise CannotPool("client_indices fails for each client")
         self._indices = np.unique(np.concatenate(parts)).astype(np.int32)
         self.was_asked = False
 

@@ -10,7 +10,7 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -19,6 +19,9 @@ from fluffle.base.durable import replace_file
 from fluffle.base.rows import Row
 from fluffle.results.baselines import baselines_of
 from fluffle.schemas import Plan, Tensors, UserError
+
+if TYPE_CHECKING:
+    from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
 
@@ -35,6 +38,7 @@ def save_client_results(folder: Path, code: Path | None, unasked: bool) -> None:
     ``evaluation.by_client``.
     """
     from fluffle.results.export import read_weights
+    from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.tasks.by_client import client_names
     from fluffle.worker.tasks.registry import load_task, trying
 
@@ -52,7 +56,10 @@ def save_client_results(folder: Path, code: Path | None, unasked: bool) -> None:
         if plan.evaluation.by_client or (
             may_measure and trying(task, task.test_owners) is not None
         ):
-            for client, metrics in trying(task, lambda: _measured(plan, last.tensors)).items():
+            each = trying(
+                task, lambda: measure_clients(make_trainer(plan), last.tensors, last.version)
+            )
+            for client, metrics in each.items():
                 rows.setdefault(client, {}).update(_columns(metrics, last.version))
         replace_file(folder / CLIENTS, json.dumps(rows) + "\n", durable=False)
     except (UserError, OSError) as error:
@@ -77,13 +84,19 @@ def with_results(ledger: LedgerReader, rows: Sequence[Row]) -> list[Row]:
     return [{"name": row["client"]} | known.get(row["client"], {}) | row for row in rows]
 
 
-def _measured(plan: Plan, weights: Tensors) -> dict[int, dict[str, float]]:
-    from fluffle.worker.engines.registry import make_trainer
+def measure_clients(
+    trainer: LocalTrainer, weights: Tensors, version: int
+) -> dict[int, dict[str, float]]:
+    """Returns a model's metrics for each client that can be measured. Raises: as ``evaluate``."""
+    from fluffle.worker.engines.arrays.trainer import ArrayTrainer
     from fluffle.worker.services.answers import defined, numbers
     from fluffle.worker.training.model_trainer import ModelTrainer
 
-    trainer = make_trainer(plan)
-    each = trainer.evaluate_clients(weights) if isinstance(trainer, ModelTrainer) else {}
+    each = {}
+    if isinstance(trainer, ModelTrainer):
+        each = trainer.evaluate_clients(weights)
+    elif isinstance(trainer, ArrayTrainer):
+        each = trainer.evaluate_clients(weights, version)
     return {client: defined(numbers(metrics)) for client, metrics in each.items()}
 
 

@@ -19,7 +19,7 @@ from fluffle.aggregator.ledger.view import Facts, began_with_given_weights, fact
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.rows import Row
 from fluffle.results.baselines import ALONE, FEDERATED, POOLED, Baseline, Baselines, Metrics
-from fluffle.results.client_results import has_results_by_client
+from fluffle.results.client_results import has_results_by_client, measure_clients
 from fluffle.results.model import Places, last_stage, plan_of_run
 from fluffle.results.paper_tables import TRAINED_AS
 from fluffle.runner.initial_weights import began_with, fitted, initial_weights
@@ -34,12 +34,16 @@ from fluffle.worker.tasks.pooling import CannotPool, pooled
 from fluffle.worker.tasks.registry import data_at, load_task, prepare, trying
 from fluffle.worker.training.alone import plan_alone, train_alone
 from fluffle.worker.training.interface import Job, Scope, TrainingResult
-from fluffle.worker.training.model_trainer import ModelTrainer
 
 _log = logging.getLogger(__name__)
 
 #: This part of the seed makes the sample of clients independent of the run's other random numbers.
 _STREAM = 0x616C
+_ON_ALL_EXAMPLES = (
+    "The run has no results for each client, so a client alone is measured on all test examples, "
+    "although it may be better on its own. For these results, the task needs test_owners(), and "
+    "evaluate() of an ArrayTask needs the argument test_indices."
+)
 
 
 @dataclass(frozen=True)
@@ -99,13 +103,15 @@ def train_baselines(folder: Path, wanted: Wanted) -> list[Row]:
         prepare(plan.task.name, lambda *progress: None, plan.code)
         _check_unchanged(context)
         start = _given_start(context, wanted.initial)
-        trainings = _Trainings(plan, start, run.version, has_results_by_client(folder))
-        alone = {
-            client: trainings.alone(client, wanted.turns or run.version)
-            for client in _sample(trained, wanted.clients, plan.seed)
-        }
-        of_all = trainings.pooled(wanted.turns or _pooled_turns(run))
-    made = Baselines(weights_sha256=last_sha256, pooled=of_all, alone=alone)
+        by_client = has_results_by_client(folder)
+        if plan.partition.kind == "natural" and not by_client:
+            _log.warning(_ON_ALL_EXAMPLES)
+        trainings = _Trainings(plan, start, run.version, by_client)
+        clients = _sample(trained, wanted.clients, plan.seed)
+        alone = trainings.each_alone(clients, wanted.turns or run.version)
+        made = Baselines(weights_sha256=last_sha256, pooled=None, alone=alone)
+        made.write(folder)  # the pooled training may take long, and be interrupted
+        made.pooled = trainings.pooled(next(iter(alone)), wanted.turns or _pooled_turns(run))
     made.write(folder)
     kinds = {FEDERATED: run.of_model} | made.metrics()
     return [{"run": str(folder), TRAINED_AS: kind} | metrics for kind, metrics in kinds.items()]
@@ -156,21 +162,37 @@ class _Trainings:
         self._versions = versions
         self._by_client = by_client
 
-    def alone(self, client: str, turns: int) -> Baseline:
-        """Returns the baseline of one client. Raises: UserError."""
+    def each_alone(self, clients: list[str], turns: int) -> dict[str, Baseline]:
+        """Returns the baselines of the clients that do not fail. Raises: UserError if all fail."""
+        found = {}
+        for client in clients:
+            try:
+                found[client] = self._alone(client, turns)
+            except UserError as error:
+                if not found and client == clients[-1]:
+                    raise
+                _log.warning(f"The baseline of client {client} is left out: {error}")
+        return found
+
+    def _alone(self, client: str, turns: int) -> Baseline:
         _log.info(f"{ALONE}: client {client} trains {several(turns, 'turn')}")
         return self._measured(self._trained(client, turns), turns, [client])
 
-    def pooled(self, turns: int) -> Baseline | None:
-        """Returns the baseline of all clients; None if there is none. Raises: UserError."""
+    def pooled(self, client: str, turns: int) -> Baseline | None:
+        """Returns the baseline of all clients; None if there is none.
+
+        client: gets all examples. The task's code must work for this client.
+        """
         _log.info(f"{POOLED}: the examples of all clients train {several(turns, 'turn')}")
         try:
             with pooled(self._task):
-                result = self._trained("0", turns)
+                result = self._trained(client, turns)
+            return self._measured(result, turns, [*map(str, range(self._task.clients))])
         except CannotPool as why:
             _log.warning(f"The pooled baseline is left out, because {why}.")
-            return None
-        return self._measured(result, turns, [*map(str, range(self._task.clients))])
+        except UserError as error:
+            _log.warning(f"The pooled baseline is left out: {error}")
+        return None
 
     def _trained(self, client: str, turns: int) -> TrainingResult:
         arguments = self._trainer, self._start, Job(client, 0), turns, self._versions
@@ -181,9 +203,10 @@ class _Trainings:
         scope = Scope(self._versions, state=result.state)
         metrics = _finite(trying(self._task, lambda: trainer.evaluate(result.tensors, scope))[0])
         by_client = None
-        if self._by_client and isinstance(trainer, ModelTrainer):
-            each = trying(self._task, lambda: trainer.evaluate_clients(result.tensors))
-            by_client = {one: _finite(each[int(one)]) for one in clients if int(one) in each}
+        if self._by_client:
+            arguments = trainer, result.tensors, self._versions
+            each = trying(self._task, lambda: measure_clients(*arguments))
+            by_client = {one: each[int(one)] for one in clients if int(one) in each}
         return Baseline(turns=turns, metrics=metrics, by_client=by_client)
 
 

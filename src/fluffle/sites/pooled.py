@@ -53,6 +53,13 @@ class PooledColumn:
     spreads: dict[str, Spread]
 
     @property
+    def silent_sites(self) -> list[str]:
+        """The sites that tell nothing about the column. An answer does not show whether too few
+        examples have a value, or whether the policy keeps the column back.
+        """
+        return [site for site, one in self.by_site.items() if one.count is one.mean is None]
+
+    @property
     def spread(self) -> Spread | None:
         """The spread of the values of all these sites together; None if no site has sent one."""
         parts = self.spreads.values()
@@ -96,6 +103,11 @@ class Pooled:
             )
         for column in self.columns:
             yield from _differences(column)
+            if 0 < len(column.silent_sites) < len(column.by_site):
+                yield (
+                    f"{column.name} is withheld at {', '.join(column.silent_sites)}: it is almost "
+                    "always empty there, or the policy does not let it leave."
+                )
 
     def _has_one_order(self) -> bool:
         orders = {tuple(one.name for one in answer.columns) for answer in self.answers.values()}

@@ -35,7 +35,7 @@ def arguments_of(pooled: Pooled) -> dict[str, Any]:
     for argument in get_args(Argument):
         columns = [column for column in pooled.inputs() if argument in _to_learn(column)]
         if columns and argument == "mark_missing":
-            arguments[argument] = [column.name for column in columns if column.missing.count]
+            arguments[argument] = [column.name for column in columns if _may_have_gaps(column)]
         elif columns:
             arguments[argument] = {column.name: _value(argument, column) for column in columns}
     return arguments
@@ -55,6 +55,11 @@ def count_of_inputs(pooled: Pooled) -> int:
 def is_encoded(pooled: Pooled) -> bool:
     """Returns whether the columns are those of a table before its encoding."""
     return any(one.encoded for column in pooled.columns for one in column.by_site.values())
+
+
+def _may_have_gaps(column: PooledColumn) -> bool:
+    """A mark that is never 1 does no harm, but a missing one hides a column that a site lacks."""
+    return bool(column.missing.count or column.silent_sites)
 
 
 def _to_learn(column: PooledColumn) -> set[str]:

@@ -135,3 +135,15 @@ def test_an_answer_without_an_encoding_has_only_the_fields_of_earlier_releases()
     body = Statistics(request_id="r", columns=[Column(name="age")]).body()
     fields = ["name", "is_target", "count", "missing", "mean", "deviation"]
     assert [*json.loads(body)["columns"][0]] == fields
+
+
+@pytest.mark.parametrize("values", [0, 3])
+def test_a_column_that_a_site_hardly_has_is_marked_and_named(values: int, tmp_path: Path) -> None:
+    south = patients(2, 200)
+    south.loc[values:, "weight"] = np.nan
+    answers = {"north": told(tmp_path, patients(1, 200)), "south": told(tmp_path, south)}
+    weight = answers["south"].columns[1]
+    assert (weight.name, weight.count, weight.missing) == ("weight", None, None)
+    assert arguments_of(Pooled(answers))["mark_missing"] == ["age", "weight"]
+    (line,) = Pooled(answers).differences()
+    assert line.startswith("weight is withheld at south: it is almost always empty there")

@@ -32,6 +32,7 @@ from fluffle.worker.data.readings import release_in_use
 from fluffle.worker.engines.arrays.generators import Seeding
 from fluffle.worker.engines.arrays.torch_mode import EvaluationMode
 from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.by_client import ByClient, Indices
 from fluffle.worker.tasks.named_arrays import (
     as_tensor,
     bits_of,
@@ -221,6 +222,26 @@ class ArrayTrainer:
         if type(self._task).test is ArrayTask.test:
             return metrics, 0
         return metrics, len(self._test_targets())
+
+    def evaluate_clients(self, weights: Tensors, version: int) -> dict[int, dict[str, float]]:
+        """Returns each client's metrics on its own test examples. Without these examples, or if
+        ``evaluate`` has no argument ``test_indices``, the result is empty. Raises: UserError.
+        """
+        task = self._task
+        if not accepted(task.evaluate, test_indices=None) or task.partition.kind != "natural":
+            return {}
+        if (owners := task.test_owners()) is None:
+            return {}
+
+        def measure(indices: Indices) -> dict[str, float]:
+            try:
+                metrics, _ = self.evaluate(weights, Scope(version, test_indices=indices))
+            except UserError as error:  # a metric may need classes that this client lacks
+                self._shared.warn(f"A client cannot be measured on its test examples: {error}")
+                return {}
+            return {name: one for name, one in metrics.items() if not name.startswith(VALIDATION)}
+
+        return ByClient(task, np.arange(len(owners), dtype=np.int32)).of_each(measure)
 
     def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:
         """As ``ScoringTrainer.scores``, from the task's ``test_scores``."""

@@ -14,6 +14,7 @@ import numpy as np
 from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
+from fluffle.results.baselines import ALONE, POOLED
 from fluffle.results.report.comparison import last_measured, main_metric, paired
 from fluffle.results.report.costs import Costs, common_currency, reached, spent, target_of
 from fluffle.results.report.curves import ACCURACIES, marked_labels, metric_label
@@ -45,6 +46,7 @@ def facts(runs: list[RunData]) -> dict[str, list[str]]:
         _best_of(runs): _mean(_best, _percents),
         **_chosen(runs),
         **_others(runs),
+        **_of_baselines(runs),
         "without the weights that clients keep": _last(f"{GLOBAL}accuracy", _percents),
         "accuracy of the worst client": _last("client_accuracy_worst", _percents),
         "spread of clients' accuracy": _last("client_accuracy_std", _points),
@@ -184,6 +186,23 @@ def _others(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
             name, _percents if name in ACCURACIES else _digits
         )
         for name in names
+    }
+
+
+def _of_baselines(runs: list[RunData]) -> dict[str, Callable[[Series], str]]:
+    """Returns the test metrics of the pooled model, and the means of the clients alone."""
+
+    def value(kind: str, name: str, run: RunData) -> float | None:
+        return run.baselines.get(kind, {}).get(name)
+
+    names = sorted({name for run in runs for one in run.baselines.values() for name in one})
+    return {
+        f"{metric_label(name)}, {kind}": _mean(
+            partial(value, kind, name), _percents if name in ACCURACIES else _digits
+        )
+        for name in names
+        if not name.startswith(VALIDATION)
+        for kind in (POOLED, ALONE)
     }
 
 
