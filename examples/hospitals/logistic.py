@@ -37,6 +37,9 @@ class Logistic(ArrayTask):
             weights["b"] -= self.training.learning_rate * errors.mean()
         return weights, len(y), {"loss": loss(log_odds(weights, x), y)}, None
 
+    def predict(self, weights, x):  # for run.predict(table)
+        return risks(log_odds(weights, x))
+
     def test_scores(self, weights):  # for the AUC of all hospitals' patients
         return log_odds(weights, self.held_out.x)
 

@@ -30,6 +30,9 @@ class Cox(ArrayTask):
     def owners(self):
         return self.patients.owners
 
+    def test_owners(self):
+        return self.held_out.owners
+
     def test(self):
         return self.held_out.examples
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,12 @@ import pytest
 
 import fluffle as fl
 from fluffle.results.export import export
+from fluffle.results.model import Places
+from fluffle.results.prediction import predictions
+from fluffle.schemas import Plan
+from fluffle.worker.tasks.registry import load_task
 from tests.worker.files.test_encoding import ALL, INPUTS, by_pandas, patients
+from tests.worker.site.test_service import experiment
 
 TASK = """
 from functools import cached_property
@@ -70,7 +76,8 @@ def test_a_run_predicts_and_is_exported_without_its_data(tmp_path: Path) -> None
     for table in (NEW, tmp_path / "new.csv"):
         np.testing.assert_allclose(run.predict(table), EXPECTED @ run.model["w"], atol=1e-4)
     export(run.folder, "npz", "last", tmp_path / "mine.npz")
-    for file in (tmp_path / "mine.encoding.json", run.folder / "model.encoding.json"):
+    stems = (tmp_path / "mine", run.folder / "model", run.folder / "best")
+    for file in (stem.with_suffix(".encoding.json") for stem in stems):
         np.testing.assert_allclose(fl.read_inputs(NEW, like=file), EXPECTED, atol=1e-5)
 
 
@@ -136,3 +143,36 @@ def test_an_array_task_is_told_of_classes_with_two_numbers(
     linear_run(tmp_path, {"features": ["weight"], "classes": ["1", "0"]}, code)
     warned = [line for line in said if "as 0, 1, but dataset() as 1, 0" in line and "like=" in line]
     assert bool(warned) == ("like" not in how)
+
+
+GIVEN = {"features": ["weight", "sex"], "categories": {"sex": ["m", "f"]}}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "dataset", "refusal"),
+    [
+        (GIVEN, "self.data.examples", None),
+        (GIVEN, "self.data.split(0.2)[0].examples", None),
+        ({"features": ["weight", "pain"]}, "self.data.examples", None),
+        (GIVEN, "self.data.x.clip(0, 99, out=self.data.x), self.data.y", "without a change"),
+        (GIVEN | {"fill": "mean"}, "self.data.examples", "values of fill= would come from"),
+        (GIVEN, "np.load(self.data_dir / 't.csv')", "fails here: .*t.csv.* data= in fl.load"),
+    ],
+)
+def test_the_organiser_of_sites_predicts_without_data(
+    arguments: dict[str, Any], dataset: str, refusal: str | None, tmp_path: Path
+) -> None:
+    code = TASK.replace("return self.data.examples", f"return {dataset}")
+    (tmp_path / "linear.py").write_text(code.replace("ARGUMENTS", repr(arguments)))
+    run = experiment(task={"name": "linear.py:Linear", "clients": 0}, training={})
+    plan = Plan.of(run, "delta", code=tmp_path)
+    w = np.arange(1, 3 + ("categories" in arguments), dtype=np.float32)
+    predict = partial(predictions, tmp_path, plan, Places(), {"trainable/w": w}, NEW)
+    if refusal:
+        with pytest.raises(fl.UserError, match=refusal):
+            predict()
+        return
+    inputs = [NEW.sex == "m", NEW.sex == "f"] if "categories" in arguments else [NEW.pain]
+    np.testing.assert_allclose(predict(), w @ np.array([NEW.weight, *inputs]), rtol=1e-5)
+    with pytest.raises(fl.UserError, match="there is no file"):
+        load_task(plan).dataset()

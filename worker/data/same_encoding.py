@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from pathlib import Path
 
 from fluffle.schemas import UserError
 from fluffle.schemas.encoding import Encoding
@@ -20,6 +21,8 @@ _log = logging.getLogger(__name__)
 _AT_SITE: ContextVar[bool] = ContextVar("at_site", default=False)
 #: While a site computes statistics: the tables whose encoding still lacks values.
 _UNFINISHED: ContextVar[list[RawTable] | None] = ContextVar("unfinished", default=None)
+#: While an organiser without data looks for the encoding of the sites.
+_MAKES_UP: ContextVar[bool] = ContextVar("makes_up", default=False)
 
 
 @contextmanager
@@ -43,6 +46,21 @@ def for_statistics() -> Iterator[list[RawTable]]:
         yield tables
     finally:
         _UNFINISHED.reset(token)
+
+
+@contextmanager
+def making_up_tables() -> Iterator[None]:
+    """Inside this context, the readers of tables return made-up rows for a missing file."""
+    token = _MAKES_UP.set(True)
+    try:
+        yield
+    finally:
+        _MAKES_UP.reset(token)
+
+
+def is_made_up(path: Path) -> bool:
+    """Returns whether a reader must make up the rows of this file."""
+    return _MAKES_UP.get() and not path.exists()
 
 
 def check_may_learn(table: RawTable, source: object) -> None:

@@ -22,6 +22,7 @@ from fluffle.schemas.provenance import ExampleFacts
 from fluffle.worker.data import readings
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.facts import facts_of
+from fluffle.worker.data.same_encoding import is_made_up
 from fluffle.worker.files.earlier import arguments_of
 
 _log = logging.getLogger(__name__)
@@ -40,6 +41,8 @@ def remembered(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
     def read_as_before(*args: P.args, **kwargs: P.kwargs) -> ClientData:
         given: dict[str, Any] = kwargs
         path = Path(str(args[0] if args else given.get("path", given.get("folder")))).resolve()
+        if is_made_up(path):
+            return read(*args, **kwargs)
         choice = ", ".join(str(given[key]) for key in _NAMING if given.get(key) is not None)
         release = readings.release_in_use()
         arguments = {} if release is None else arguments_of(release, read.__name__, path, given)

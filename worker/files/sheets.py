@@ -96,8 +96,7 @@ class ColumnRequest:
             self.drop_rows_with = [self.drop_rows_with]
         if isinstance(self.drop_rows_with, Mapping):
             self.drop_rows_with = {
-                str(name): [*cells] if _is_list(cells) else [cells]
-                for name, cells in self.drop_rows_with.items()
+                str(name): _as_list(cells) for name, cells in self.drop_rows_with.items()
             }
         self.targets = [self.target] if isinstance(self.target, str) else list(self.target)
         if not self.targets and not self.only_inputs:
@@ -124,8 +123,8 @@ class ColumnRequest:
         return [*self.targets, *filter(None, [self.client]), *(self.features or ())]
 
 
-def _is_list(cells: Any) -> bool:
-    return isinstance(cells, Iterable) and not isinstance(cells, str)
+def _as_list(cells: Any) -> list[Any]:
+    return [*cells] if isinstance(cells, Iterable) and not isinstance(cells, str) else [cells]
 
 
 class Header(NamedTuple):

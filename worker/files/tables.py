@@ -19,6 +19,7 @@ from fluffle.worker.data.client_data import ClientData, doubts_about_empty
 from fluffle.worker.data.declared import PART, ClassOrder, check_declared, numbered
 from fluffle.worker.data.origins import checksum_of
 from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.same_encoding import is_made_up
 from fluffle.worker.files.dropping import to_drop
 from fluffle.worker.files.encoding_request import (
     Categories,
@@ -41,6 +42,7 @@ from fluffle.worker.files.folders import (
     read_each_part,
     stem_of,
 )
+from fluffle.worker.files.made_up import made_up_sheet
 from fluffle.worker.files.names import doubts_about, without_point_zero
 from fluffle.worker.files.partitioned import cells_in_path, partitioned_paths
 from fluffle.worker.files.remembered import remembered
@@ -168,7 +170,7 @@ def read_csv(
         return sheet_in(file, named, form, is_alone=file == Path(path))
 
     source = _source(Path(path), _TABLES, wanted, files, by_file)
-    return _read(source, wanted, request, read)
+    return _read_files(source, wanted, request, read)
 
 
 @remembered
@@ -226,7 +228,7 @@ def read_parquet(
 
         return read_sheet(file)
 
-    return _read(_source(Path(path), _PARQUET, wanted, files, by_file), wanted, request, read)
+    return _read_files(_source(Path(path), _PARQUET, wanted, files, by_file), wanted, request, read)
 
 
 def read_frame(
@@ -417,10 +419,27 @@ class _Reading:
             yield f"{columns} in {count} files" if count > 1 else columns
 
 
-def _read(
+def _read_files(
     source: _Source, wanted: ColumnRequest, request: EncodingRequest, read: Callable[[Path], Sheet]
 ) -> ClientData:
-    """Reads the files, and joins their examples."""
+    """As ``_read``, for a path that may be missing."""
+    if not (is_made_up(source.path) and wanted.features):
+        return _read(source, wanted, request, read)
+    rules = request.rules(wanted.features, str(source.path))
+    classes = wanted.classes or request.classes
+    return _read(
+        source, wanted, request, lambda _: made_up_sheet(wanted, classes, rules), is_real=False
+    )
+
+
+def _read(
+    source: _Source,
+    wanted: ColumnRequest,
+    request: EncodingRequest,
+    read: Callable[[Path], Sheet],
+    is_real: bool = True,
+) -> ClientData:
+    """Reads the files, and joins their examples. is_real: False if the rows are made up."""
     path = source.path
     files = source.choice.files
     wanted = replace(wanted, client=source.client)
@@ -459,7 +478,7 @@ def _read(
     facts += facts_about(encoded) if encoded else ()
     return replace(
         data,
-        understood=line(path.resolve().name, [*facts, *doubts], left_out),
+        understood=line(path.resolve().name, [*facts, *doubts], left_out) if is_real else "",
         doubts=doubts,
         checksum=None if encoded else checksum_of(data.x),
         columns=encoded.encoding.inputs if encoded else tuple(features),

@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from fluffle.schemas import UserError
+from fluffle.schemas import Plan, UserError
 from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import FIRST_RELEASE, DataDescription, ExampleFacts
 from fluffle.worker.data.declared import columns_of, names_of
 from fluffle.worker.data.facts import facts_of
 from fluffle.worker.data.origins import origin_of
 from fluffle.worker.data.readings import Reading, readings_of_run
-from fluffle.worker.data.same_encoding import at_site, encoding_of, is_as_read
+from fluffle.worker.data.same_encoding import at_site, encoding_of, is_as_read, making_up_tables
 from fluffle.worker.data.structure import Examples, is_structured, leaves
+from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 
 
@@ -85,6 +86,18 @@ def encoding_at_site(task: Task, part: str) -> Encoding | None:
     with suppress(Exception), at_site():  # a model is saved without its data, too
         return _encoding(task, examples_of(task, part))
     return None
+
+
+def facts_without_sites(plan: Plan) -> ExampleFacts:
+    """Returns what the inputs of a run with sites mean, on a machine that may have no examples.
+    Only the names and the encoding in the result are real. Raises: UserError.
+    """
+    with at_site(), suppress(Exception):
+        task = load_task(plan)
+        return _facts_of_part(task, "test", examples_of(task, "test"), [])
+    with at_site(), making_up_tables():
+        own = load_task(plan, is_shared=False)  # a task keeps the rows that it has read
+        return trying(own, lambda: _facts_of_part(own, "dataset", examples_of(own, "dataset"), []))
 
 
 def _check_order_of_classes(readings: dict[str, Reading]) -> None:

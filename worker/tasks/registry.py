@@ -182,8 +182,11 @@ def _say_which_classes(task: Task, here: Examples) -> None:
         )
 
 
-def load_task(plan: Plan) -> Task:
-    """Returns the plan's task, which all trainers of this process share. Raises: UserError."""
+def load_task(plan: Plan, is_shared: bool = True) -> Task:
+    """Returns the plan's task. Raises: UserError.
+
+    is_shared: whether it is the one that all trainers of this process share, or a new one.
+    """
     with _LOCK:
         name = plan.task.name
         local = local_task(name)
@@ -193,7 +196,8 @@ def load_task(plan: Plan) -> Task:
             kind = _class_in_run(name, plan.run, local)
         data = _told[1] or plan.data
         reading = rules_in_use(), None if kind in TASKS.values() else plan.run
-        return _load(kind, plan.task, plan.partition, plan.task_seed, plan.code, data, reading)
+        load = _load if is_shared else _load.__wrapped__
+        return load(kind, plan.task, plan.partition, plan.task_seed, plan.code, data, reading)
 
 
 def local_task(name: str) -> str | None:

@@ -208,7 +208,10 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         else:
             trying(task, lambda: _write_trained(engine, plan, last, best))
         _write_names(last_file, last_stage(folder).data.of_model, task)
-        _write_encoding(last_file, encoding_of_run(folder, plan, task))
+        encoding = encoding_of_run(folder, plan, task)
+        _write_encoding(last_file, encoding)
+        if best is not None:
+            _write_encoding(best_file, encoding)
         if is_whole and best is not None and best.version == last.version:
             shutil.copyfile(last_file, best_file)
         elif is_whole and best is not None:

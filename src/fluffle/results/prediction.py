@@ -8,17 +8,18 @@ from typing import Any
 from fluffle.plugins.user_code import HERE
 from fluffle.results.model import (
     Places,
-    encoding_of_run,
     engine_of_run,
     last_stage,
     run_model,
     task_of,
 )
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.provenance import ExampleFacts
 from fluffle.worker.files.encoding_request import plain_encoding
 from fluffle.worker.files.inputs import read_inputs
 from fluffle.worker.language.inference import classified, generated
 from fluffle.worker.language.task import LanguageTask
+from fluffle.worker.tasks.description import facts_without_sites
 from fluffle.worker.tasks.registry import load_task, trying
 
 
@@ -31,8 +32,10 @@ def predictions(folder: Path, plan: Plan, places: Places, weights: Tensors, tabl
             raise UserError("this model continues texts, and has no classes. Use run.generate.")
         model = run_model(folder, plan, places, weights)
         return trying(task, lambda: classified(model, task.material, table))
-    encoding = encoding_of_run(folder, plan, task)
     facts = last_stage(folder).data.of_model
+    if facts is None and plan.residents:
+        facts = _facts_of_sites(folder, plan)
+    encoding = None if facts is None else facts.encoding
     if encoding is None and facts is not None and facts.are_as_read:
         encoding = plain_encoding(facts.columns)
     if encoding is None:
@@ -47,6 +50,18 @@ def predictions(folder: Path, plan: Plan, places: Places, weights: Tensors, tabl
     if task is None:
         return engine.predict(model, None, x)
     return trying(task, lambda: engine.predict(model, task, x))
+
+
+def _facts_of_sites(folder: Path, plan: Plan) -> ExampleFacts:
+    """Raises: UserError if the task's code alone does not show the encoding."""
+    try:
+        return facts_without_sites(plan)
+    except UserError as error:
+        raise UserError(
+            f"sites have trained {folder}, so the encoding must come from the task's dataset(), "
+            f"which fails here: {str(error).rstrip('.')}. Name a site's data with data= in "
+            "fl.load, or use fl.read_inputs with a site's model.encoding.json."
+        ) from error
 
 
 def generation(

@@ -60,7 +60,7 @@ class ArrayEngine(Engine):
             raise UserError(
                 "only the code of an ArrayTask can apply its arrays. Add the method "
                 "predict(self, weights, x), or get the inputs from fl.read_inputs(table, "
-                "like=run.encoding)."
+                "like='model.encoding.json')."
             )
         return method(dict(model), x)
 
