@@ -676,7 +676,7 @@ def test_the_target_accuracy_ends_the_run() -> None:
     driver.give(evaluation(0, 0.89))
     assert driver.coordinator.phase == "running"
     finish = only(Finish, driver.give(evaluation(0, 0.91)))
-    assert "0.91" in finish.detail
+    assert "91.00%" in finish.detail
 
 
 def test_patience_ends_the_run() -> None:
@@ -693,7 +693,7 @@ def test_patience_ends_the_run() -> None:
         assert none(Finish, driver.give(evaluation(version, accuracy)))
         assert driver.coordinator.phase == "running"
     # Then the second that is no better ends the run
-    assert "0.6 in 2" in only(Finish, driver.give(evaluation(4, 0.6))).detail
+    assert "60.00% in 2" in only(Finish, driver.give(evaluation(4, 0.6))).detail
 
 
 def test_patience_counts_on_after_a_restart() -> None:
