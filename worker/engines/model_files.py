@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from fluffle.schemas import Plan
@@ -17,6 +17,8 @@ BEST = "best-"
 _SUFFIXES = (".keras", ".safetensors", ".npz")
 #: What PEFT writes into an adapter's folder: the settings, and one of the files with weights.
 ADAPTER_CONFIG = "adapter_config.json"
+#: In a classifier's adapter, this file lists the classes in the order of the head's outputs.
+ADAPTER_CLASSES = "classes.json"
 ADAPTER_FILES = ("adapter_model.safetensors", "adapter_model.bin")
 
 
@@ -39,3 +41,11 @@ def saved_model(folder: Path, best: bool = False) -> Path | None:
     stems = (prefix + TRAINED, "best" if best else "model")
     names = [prefix + ADAPTER, *(stem + suffix for stem in stems for suffix in _SUFFIXES)]
     return next((folder / name for name in names if (folder / name).exists()), None)
+
+
+def labels_in(config: Any) -> list[str]:
+    """Returns the labels that a configuration of Transformers names, in the outputs' order."""
+    by_number = getattr(config, "id2label", None) or {}
+    labels = [str(by_number[number]) for number in sorted(by_number, key=int)]
+    are_placeholders = labels == [f"LABEL_{number}" for number in range(len(labels))]
+    return [] if are_placeholders else labels

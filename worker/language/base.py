@@ -15,6 +15,8 @@ from typing import Any
 
 from fluffle.base.errors import describe
 from fluffle.schemas import UserError
+from fluffle.worker.engines.model_files import labels_in
+from fluffle.worker.language.labels import check_head
 
 _log = logging.getLogger(__name__)
 
@@ -57,18 +59,24 @@ class Base:
 
     def length(self, folder: Path, tokenizer: Any, wanted: int | None) -> int:
         """Returns the largest number of tokens in a text. Raises: UserError."""
-        config = self._config(folder) if isinstance(self.model, str) else None
-        config = getattr(self.model, "config", config)
+        config = self._config(folder)
         positions = getattr(config, "max_position_embeddings", None) or tokenizer.model_max_length
         most = int(min(positions, tokenizer.model_max_length))
         if wanted is not None and wanted > most:
             raise UserError(f"max_length={wanted}, but {self.name} takes at most {most} tokens")
         return wanted or min(_LENGTH, most)
 
-    def made(self, folder: Path, tokenizer: Any, classes: Sequence[str], tells: bool) -> Any:
+    def labels(self, folder: Path) -> list[str]:
+        """Returns the labels that the model names. Raises: UserError."""
+        return labels_in(self._config(folder))
+
+    def made(
+        self, folder: Path, tokenizer: Any, classes: Sequence[str], are_declared: bool, tells: bool
+    ) -> Any:
         """Returns a new model with its adapter. Raises: UserError.
 
-        classes: those of a classifier. tells: whether to log the model's size and hash.
+        classes: those of a classifier. are_declared: whether the user has listed them.
+        tells: whether to log the model's size and hash.
         """
         new: list[str] = []
         if isinstance(self.model, str):
@@ -78,6 +86,10 @@ class Base:
         else:
             model = self.model()
         _check_fits(model, tokenizer, classes, self.name)
+        if classes and not new:
+            check_head(self._config(folder) or model.config, classes, are_declared, self.name)
+        if classes:
+            _name_outputs(model.config, classes)
         if classes and model.config.pad_token_id is None:  # by it, a decoder finds a text's end
             model.config.pad_token_id = padding_of(tokenizer)
         tells = tells and _log.isEnabledFor(logging.INFO)
@@ -99,8 +111,11 @@ class Base:
         return model
 
     def _config(self, folder: Path) -> Any:
+        """Returns None for a function, because only its model has a configuration."""
         from transformers import AutoConfig
 
+        if not isinstance(self.model, str):
+            return getattr(self.model, "config", None)
         with _loading(self.model, folder) as place:
             return AutoConfig.from_pretrained(place, trust_remote_code=False)
 
@@ -112,8 +127,7 @@ class Base:
         config = self._config(folder)
         kind: Any = AutoModelForSequenceClassification if classes else AutoModelForCausalLM
         if classes:
-            config.id2label = dict(enumerate(classes))
-            config.label2id = {name: number for number, name in enumerate(classes)}
+            _name_outputs(config, classes)
         else:
             _check_continues(config, self.name)
         with _loading(self.model, folder) as place:
@@ -136,6 +150,11 @@ def padding_of(tokenizer: Any) -> int:
     """Returns the token that fills a batch. The attention mask hides it."""
     named = (tokenizer.pad_token_id, tokenizer.eos_token_id)
     return next((int(one) for one in named if one is not None), 0)
+
+
+def _name_outputs(config: Any, classes: Sequence[str]) -> None:
+    config.id2label = dict(enumerate(classes))
+    config.label2id = {name: number for number, name in enumerate(classes)}
 
 
 def _origin_of(model: Any) -> str:

@@ -18,6 +18,7 @@ from fluffle.worker.data.partitions import some_of_each
 from fluffle.worker.files.understood import line, numbers_of, several
 from fluffle.worker.language import tokens
 from fluffle.worker.language.columns import Columns, chat_at, check_columns, name_at, text_at
+from fluffle.worker.language.labels import in_order_of
 from fluffle.worker.language.rows import Rows
 from fluffle.worker.language.tokens import Tokens
 
@@ -87,6 +88,8 @@ class Reader:
     client: str | None
     category: str | None
     classes: Sequence[str] | None
+    #: The labels that the model names.
+    of_model: Sequence[str] = ()
 
     def texts(self, rows: Rows) -> Texts:
         """Returns the examples. Raises: UserError."""
@@ -152,8 +155,11 @@ class Reader:
         y: NDArray[Any] = np.zeros((len(kept), 0), np.int32)
         classes: tuple[str, ...] = ()
         if group := self.columns.label or self.category:
-            known = self.classes or rows.classes.get(group)
-            y, classes = numbered(names_in(group), known, rows.source, target=group)
+            names = names_in(group)
+            declared = rows.classes.get(group)
+            of_model = in_order_of(self.of_model, declared or {*names.tolist()})
+            known = self.classes or of_model or declared
+            y, classes = numbered(names, known, rows.source, target=group)
         whose = names_in(self.client) if self.client else None
         return ClientData.by_name(np.array(kept), y, whose, rows.source, classes)
 

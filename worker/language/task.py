@@ -100,7 +100,7 @@ class Material:
         _check_labels(request, columns, self._of_sites)
         reader = Reader(
             self.tokenizer, self.max_length, columns, request.client, request.category,
-            request.classes,
+            request.classes, request.base.labels(self.folder) if columns.label else (),
         )  # fmt: skip
         train = reader.texts(rows)
         if columns.label and len(train.data.classes) < 2:
@@ -138,7 +138,9 @@ class LanguageTask(TorchTask, label=GROUP):
         material = self.material
         tells = not self._has_told
         self._has_told = True
-        return self.request.base.made(material.folder, material.tokenizer, material.classes, tells)
+        return self.request.base.made(
+            material.folder, material.tokenizer, material.classes, bool(self.request.classes), tells
+        )
 
     def dataset(self) -> Any:
         texts = self.material.texts("dataset")

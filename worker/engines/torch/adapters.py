@@ -12,9 +12,14 @@ from typing import Any
 import torch
 from torch import nn
 
-from fluffle.base.errors import describe
+from fluffle.base.errors import describe, printable
 from fluffle.schemas import UserError
-from fluffle.worker.engines.model_files import ADAPTER_CONFIG, ADAPTER_FILES
+from fluffle.worker.engines.model_files import (
+    ADAPTER_CLASSES,
+    ADAPTER_CONFIG,
+    ADAPTER_FILES,
+    labels_in,
+)
 
 #: With other values of these settings, the same weights would compute something else.
 _SETTINGS = (
@@ -87,6 +92,15 @@ def write(model: Any, folder: Path) -> None:
             weights.chmod(config.stat().st_mode)  # safetensors lets only the owner read its files
             weights.replace(place / weights.name)
             config.replace(place / config.name)
+        if classes := _classes_of(model):
+            (written / ADAPTER_CLASSES).write_text(json.dumps(classes))
+            (written / ADAPTER_CLASSES).replace(folder / ADAPTER_CLASSES)
+        else:
+            (folder / ADAPTER_CLASSES).unlink(missing_ok=True)
+
+
+def _classes_of(model: Any) -> list[str]:
+    return labels_in(getattr(model, "config", None))
 
 
 def file_in(folder: Path) -> Path:
@@ -116,6 +130,7 @@ def as_state_dict(
     ours = _state(model, name)
     if file is not None and file.name in ADAPTER_FILES:
         _check_settings(model.peft_config[name], file.with_name(ADAPTER_CONFIG))
+        _check_classes(_classes_of(model), file.with_name(ADAPTER_CLASSES))
     _check_layers(ours, theirs, getattr(model.base_model, "prefix", "prompt_embeddings"))
     fitting = {key: theirs[key] for key in ours if _shape(theirs, key) == _shape(ours, key)}
     said = [
@@ -137,13 +152,32 @@ def _shape(state: State, key: str) -> tuple[int, ...] | None:
     return tuple(state[key].shape) if key in state else None
 
 
-def _check_settings(config: Any, file: Path) -> None:
+def _read(file: Path, kind: type) -> Any:
+    """Returns the dict or the list in a JSON file; an empty one if there is no file."""
     try:
-        theirs = dict(json.loads(file.read_bytes()))
+        return kind(json.loads(file.read_bytes()))
     except FileNotFoundError:
-        return
+        return kind()
     except (OSError, TypeError, ValueError) as error:
         raise UserError(f"cannot read {file}: {describe(error, 120)}") from None
+
+
+def _check_classes(ours: list[str], file: Path) -> None:
+    """A head for another number of classes is not taken, so it needs no check."""
+    theirs = _read(file, list)
+    if len(theirs) == len(ours) and theirs != ours:
+        listed = printable(repr(theirs), 300)
+        remedy = f"Give the task classes={listed}."
+        if {*map(str, theirs)} != {*ours}:
+            remedy = f"To use this head for the task's classes, remove {file}."
+        raise UserError(
+            f"the adapter's head has outputs for {listed}, but the task for "
+            f"{printable(repr(ours), 300)}. {remedy}"
+        )
+
+
+def _check_settings(config: Any, file: Path) -> None:
+    theirs = _read(file, dict)
     for key in _SETTINGS:
         ours = getattr(config, key, None)
         if key in theirs and (theirs[key] or None) != (ours or None):
