@@ -13,6 +13,7 @@ from typing import Any, Literal, NamedTuple
 from fluffle.schemas import UserError
 from fluffle.worker.data.declared import ClassOrder, check_class_order
 
+DELIMITERS = (",", ";", "\t", "|")
 #: The largest number of records above the table, such as a title and comments.
 _ABOVE = 100
 #: The remedy for text that is not in UTF-8.
@@ -141,6 +142,12 @@ def same_name(name: str) -> str:
     """Returns the same text for column names that differ only in letter case, blanks or #."""
     words = unicodedata.normalize("NFKC", name).casefold().replace("_", " ")
     return " ".join(words.strip("#\ufeff\u200b ").split())
+
+
+def without_sep_line(text: bytes) -> tuple[bytes, str | None]:
+    """Returns a text in which Excel's first line sep=; is empty, and the delimiter of this line."""
+    said = re.match(rb'[" ]*sep=([^" \r\n])[" ]*(?=[\r\n]|$)', text, re.IGNORECASE)
+    return (text[said.end() :], said[1].decode()) if said else (text, None)
 
 
 def wrong_names(source: str, names: Sequence[str], width: int) -> UserError:

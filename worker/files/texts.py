@@ -6,7 +6,6 @@ import codecs
 import csv
 import io
 import itertools
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -18,10 +17,18 @@ from pyarrow import csv as arrow
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import cells
-from fluffle.worker.files.sheets import ENCODE, Header, NoRows, Sheet, header, wrong_names
+from fluffle.worker.files.sheets import (
+    DELIMITERS,
+    ENCODE,
+    Header,
+    NoRows,
+    Sheet,
+    header,
+    without_sep_line,
+    wrong_names,
+)
 from fluffle.worker.files.understood import several
 
-_DELIMITERS = (",", ";", "\t", "|")
 #: The number of bytes that pyarrow reads at once. Every record must be shorter than this number.
 _BLOCK = 1 << 26
 _MARKS = (
@@ -69,12 +76,11 @@ def read_text(
         raise NoRows(f"{source} is empty")
     if text.endswith((b"\n\n", b"\r\n\r\n", b"\r\r")):  # a note may stand before the empty lines
         text = text.rstrip(b"\r\n")
-    if said := re.match(rb'[" ]*sep=([^" \r\n])[" ]*(?=[\r\n]|$)', text, re.IGNORECASE):
-        text = text[said.end() :]  # Excel's line sep=; stays as an empty line
+    text, said = without_sep_line(text)
     # Use the delimiter that the user names, or else the delimiter that the file names. If no
     # delimiter is named, use the delimiter with which the wanted columns are found.
-    named = delimiter or (said and said[1].decode())
-    candidates = [named] if named else [*_DELIMITERS]
+    named = delimiter or said
+    candidates = [named] if named else [*DELIMITERS]
     if source.lower().endswith(".tsv"):  # a folder may also have .csv files
         candidates.append("\t")
     headers: dict[str, Header] = {}
@@ -113,13 +119,13 @@ def _check_header(
 ) -> None:
     """Raises: UserError if these names are no header, or are separated by another character."""
     if delimiter is not None:
-        for other in _DELIMITERS:
+        for other in DELIMITERS:
             if other != delimiter and header(_cells(text, other), wanted).fits:
                 raise UserError(
                     f"the columns of {source} are separated by {other!r}, not by {delimiter!r}. "
                     f"Write delimiter={other!r}, or omit delimiter=."
                 )
-    if len(names) == 1 and any(mark in names[0] for mark in _DELIMITERS):
+    if len(names) == 1 and any(mark in names[0] for mark in DELIMITERS):
         raise UserError(f"in {source}, each whole line is in quotes. Remove these quotes.")
     if len(names) == 1:
         raise UserError(

@@ -37,7 +37,7 @@ _TEXTS = {
     (b"<!doctype", b"<html", b"<table", b"<?xml"): (
         "is a web page or XML. Open the file in a spreadsheet, and save the table as CSV."
     ),
-    (b"{", b"[{"): "is JSON. Save the table as CSV.",
+    (b"{", b"[{"): "is JSON. Save the table as CSV. For texts or chats, use fl.language_task.",
     (b"insert into", b"create table", b"-- mysql", b"--\n-- postgresql"): (
         "has SQL commands. Export the table from the database as CSV."
     ),

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import Any
+from itertools import product
+from typing import Any, NamedTuple
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.worker.files.sheets import same_name
+from fluffle.worker.language.chats import Chat, as_list, chat_of, has_messages, is_answer
 from fluffle.worker.language.rows import Rows
 
-Chat = list[dict[str, Any]]
-
-#: The columns that need no argument. A prompt may have a second column.
-_PAIRS = (
-    ("prompt", "answer", None),
-    ("prompt", "completion", None),
-    ("prompt", "response", None),
-    ("question", "answer", "context"),
-    ("instruction", "output", "input"),
-    ("instruction", "response", "context"),
-)
+#: The columns that need no argument.
+_MESSAGES = ("messages", "conversations", "conversation")
+_PROMPTS = ("prompt", "question", "instruction")
+_AFTER_PROMPT = ("input", "context")
+_ANSWERS = ("answer", "completion", "response", "output")
+_SYSTEM = ("system", "system prompt")
 _WAYS = "text=…, or prompt=… and answer=…, or messages=…, or text=… and label=…"
 
 
@@ -60,16 +55,16 @@ class Columns:
 
 
 def columns_in(rows: Rows, others: list[str]) -> Columns:
-    """Returns the columns that have well-known names. others: columns that are no labels.
+    """Returns the columns that have well-known names. others: columns with another use.
 
     Raises: UserError unless there is exactly one way to read the rows.
     """
     has = {same_name(str(name)): name for name in rows.columns}
-    ways = [Columns(messages=has["messages"])] if "messages" in has else []
-    for prompt, answer, more in _PAIRS:
+    ways = [Columns(messages=has[name]) for name in _MESSAGES if name in has]
+    more = [has[name] for name in _AFTER_PROMPT if name in has and has[name] not in others]
+    for prompt, answer in product(_PROMPTS, _ANSWERS):
         if prompt in has and answer in has:
-            prompts = (has[prompt], has[more]) if more in has else (has[prompt],)
-            ways.append(Columns(prompt=prompts, answer=has[answer]))
+            ways.append(Columns(prompt=(has[prompt], *more), answer=has[answer]))
     if "text" in has:
         label = None if has.get("label") in others else has.get("label")
         ways.append(Columns(text=has["text"], label=label))
@@ -79,6 +74,19 @@ def columns_in(rows: Rows, others: list[str]) -> Columns:
         choices = "; or ".join(map(str, ways))
         raise UserError(f"{rows.source} can be read in several ways. Add {choices}")
     return ways[0]
+
+
+class Beside(NamedTuple):
+    """The columns that belong to a chat, beside its messages."""
+
+    system: str | None = None
+    tools: str | None = None
+
+
+def beside_in(rows: Rows, used: list[str]) -> Beside:
+    """Returns those of the well-known columns that have no other use."""
+    has = {same_name(str(name)): name for name in rows.columns if name not in used}
+    return Beside(next((has[name] for name in _SYSTEM if name in has), None), has.get("tools"))
 
 
 def check_columns(rows: Rows, names: list[str]) -> None:
@@ -97,7 +105,7 @@ def text_at(rows: Rows, row: int, column: str) -> str:
     """Returns a cell as a text; "" for an empty one. Raises: UserError."""
     cell = rows.cells[row].get(column)
     if isinstance(cell, list | Mapping | bytes):
-        remedy = f" If these are chats, write messages={column!r}." * isinstance(cell, list)
+        remedy = f" If these are chats, write messages={column!r}." * has_messages(cell)
         raise rows.refusal(row, f"{column} is a {type(cell).__name__}, not a text.{remedy}")
     return "" if cell is None or not str(cell).strip() else str(cell)
 
@@ -112,29 +120,52 @@ def name_at(rows: Rows, row: int, column: str) -> str:
     return name
 
 
-def chat_at(rows: Rows, row: int, columns: Columns) -> Chat:
-    """Returns a row's messages, or its prompt and its answer as messages. Raises: UserError."""
+def chat_at(rows: Rows, row: int, columns: Columns, system: str | None) -> Chat:
+    """Returns a row's messages; none if its prompt or an answer is empty. Raises: UserError.
+
+    system: the column with the system's message.
+    """
     if columns.answer:
-        parts = filter(None, (text_at(rows, row, column) for column in columns.prompt))
-        prompt = "\n\n".join(parts)
-        answer = text_at(rows, row, columns.answer)
-        chat = [{"role": "user", "content": prompt}, {"role": "assistant", "content": answer}]
-        return chat if prompt and answer else []
-    cell = _as_list(rows.cells[row].get(str(columns.messages)))
-    if not is_chat(cell):
+        prompt = _messages_at(rows, row, columns.prompt, "user")
+        answer = _messages_at(rows, row, (columns.answer,), "assistant")
+        given = [{**one, "weight": 0} for one in prompt] + answer if prompt and answer else []
+    else:
+        given = as_list(rows.cells[row].get(str(columns.messages))) or []
+    if not has_messages(given):
         raise rows.refusal(
             row, f'{columns.messages} must be a list of {{"role": "user", "content": "…"}}'
         )
-    # Parquet gives each message the keys of all messages.
-    return [{key: value for key, value in one.items() if value is not None} for one in cell]
+    try:
+        chat = chat_of(given)
+    except UserError as error:
+        raise rows.refusal(row, str(error)) from None
+    if any(is_answer(one) and not (one["content"].strip() or "tool_calls" in one) for one in chat):
+        return []
+    said = text_at(rows, row, system) if system and chat else ""
+    if said and chat[0]["role"] != "system":
+        return [{"role": "system", "content": said}, *chat]
+    if said and chat[0]["content"] != said:
+        raise rows.refusal(row, f"the chat has another system message than {system}. Remove one.")
+    return chat
 
 
-def _as_list(cell: Any) -> Any:
-    """A data frame has a list as an array, and a CSV file as JSON."""
-    if isinstance(cell, str):
-        with suppress(json.JSONDecodeError):
-            return json.loads(cell)
-    return cell.tolist() if hasattr(cell, "tolist") else cell or []
+def _messages_at(rows: Rows, row: int, columns: tuple[str, ...], role: str) -> list[Any]:
+    """A prompt or an answer is a text, or a list of messages as in TRL's data."""
+    cell = as_list(rows.cells[row].get(columns[0]))
+    # An answer in JSON may look like messages.
+    is_text = isinstance(rows.cells[row].get(columns[0]), str) and not (cell and is_chat(cell))
+    if has_messages(cell) and not is_text:
+        return [*cell, *(_messages_at(rows, row, columns[1:], role) if columns[1:] else ())]
+    text = "\n\n".join(filter(None, (text_at(rows, row, column) for column in columns)))
+    return [{"role": role, "content": text}] if text else []
+
+
+def tools_at(rows: Rows, row: int, column: str | None) -> list[Any] | None:
+    """Returns the descriptions of the tools that a chat may call. Raises: UserError."""
+    tools = as_list(rows.cells[row].get(column)) if column else None
+    if tools and not (isinstance(tools, list) and all(isinstance(one, dict) for one in tools)):
+        raise rows.refusal(row, f"{column} must be a list of the tools' JSON schemas")
+    return tools or None
 
 
 def is_chat(given: Any) -> bool:

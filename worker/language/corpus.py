@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -17,13 +17,24 @@ from fluffle.worker.data.declared import numbered
 from fluffle.worker.data.partitions import some_of_each
 from fluffle.worker.files.understood import line, numbers_of, several
 from fluffle.worker.language import tokens
-from fluffle.worker.language.columns import Columns, chat_at, check_columns, name_at, text_at
+from fluffle.worker.language.columns import (
+    Beside,
+    Columns,
+    beside_in,
+    chat_at,
+    check_columns,
+    name_at,
+    text_at,
+    tools_at,
+)
 from fluffle.worker.language.labels import in_order_of
 from fluffle.worker.language.rows import Rows
 from fluffle.worker.language.tokens import Tokens
 
 #: The key under which an item has its class or its category.
 GROUP = "group"
+#: In a reader's counts, this begins the key for answers that lack an opening.
+_LACKS = "lacks "
 
 
 @dataclass(frozen=True)
@@ -90,6 +101,7 @@ class Reader:
     classes: Sequence[str] | None
     #: The labels that the model names.
     of_model: Sequence[str] = ()
+    beside: Beside = field(default_factory=Beside)
 
     def texts(self, rows: Rows) -> Texts:
         """Returns the examples. Raises: UserError."""
@@ -99,6 +111,10 @@ class Reader:
                 f"{rows.source} has chats, but the model has no chat template. Choose a model for "
                 "chats, or pass a tokenizer= with a chat_template."
             )
+        beside = Beside() if self.columns.text else beside_in(rows, self._used)
+        return replace(self, beside=beside)._texts(rows)
+
+    def _texts(self, rows: Rows) -> Texts:
         counts: Counter[str] = Counter()
         found = [
             (row, one) for row in range(len(rows.cells)) for one in self._at(rows, row, counts)
@@ -108,16 +124,17 @@ class Reader:
             raise UserError(f"{rows.source}: {why if counts['lost'] else self._none}.")
         data = self._data(rows, [row for row, _ in found])
         said = line(rows.source, self._facts(data, counts), self._left_out(rows, counts))
-        return Texts([one for _, one in found], data, said, has_doubts=bool(counts["lost"]))
+        has_doubts = bool(counts["lost"] or _unopened(counts))
+        return Texts([one for _, one in found], data, said, has_doubts)
 
     @property
     def _used(self) -> list[str]:
-        return [*self.columns.names, *filter(None, (self.client, self.category))]
+        return [*self.columns.names, *filter(None, (*self.beside, self.client, self.category))]
 
     @property
     def _none(self) -> str:
         if self.columns.messages:
-            return "no chat has a message with the role 'assistant' after another message"
+            return "no chat has an answer: a text with the role 'assistant', after another message"
         return "all texts are empty"
 
     def _at(self, rows: Rows, row: int, counts: Counter[str]) -> Iterator[Tokens]:
@@ -131,7 +148,7 @@ class Reader:
         if self.columns.text:
             whole = [tokens.of_text(self.tokenizer, text)] if text else []
         else:
-            whole = self._of_chat(rows, row)
+            whole = self._of_chat(rows, row, counts)
         counts["empty"] += not whole
         for one in whole:
             cut = Tokens(one.ids[: self.max_length].copy(), one.counts[: self.max_length].copy())
@@ -141,12 +158,15 @@ class Reader:
             else:
                 counts["lost"] += 1
 
-    def _of_chat(self, rows: Rows, row: int) -> list[Tokens]:
-        chat = chat_at(rows, row, self.columns)
+    def _of_chat(self, rows: Rows, row: int, counts: Counter[str]) -> list[Tokens]:
+        chat = chat_at(rows, row, self.columns, self.beside.system)
+        tools = tools_at(rows, row, self.beside.tools)
         try:
-            return [*tokens.of_chat(self.tokenizer, chat)]
+            found, openings = tokens.of_chat(self.tokenizer, chat, tools)
         except UserError as error:
             raise rows.refusal(row, str(error)) from error
+        counts.update(_LACKS + opening for opening in openings)
+        return found
 
     def _data(self, rows: Rows, kept: list[int]) -> ClientData:
         def names_in(column: str) -> NDArray[np.str_]:
@@ -165,7 +185,8 @@ class Reader:
 
     def _facts(self, data: ClientData, counts: Counter[str]) -> Iterator[str]:
         columns = self.columns
-        yield f"{several(len(data.y), 'text')} from {columns}"
+        beside = "".join(f", with {name}" for name in self.beside if name)
+        yield f"{several(len(data.y), 'text')} from {columns}{beside}"
         if columns.label:
             yield numbers_of(data.classes)
         elif columns.text:
@@ -173,6 +194,8 @@ class Reader:
         else:
             how = "in the chat template" if self.tokenizer.chat_template else "after a line break"
             yield f"loss on the answers, {how}"
+        for opening, count in _unopened(counts).items():
+            yield f"{several(count, 'answer')} without the {opening} with which the template asks"
         if self.client:
             yield f"{several(len(data.clients), 'client')} by {self.client}"
         if self.category:
@@ -186,3 +209,7 @@ class Reader:
             what = "a text" if self.columns.text else "a prompt or an answer"
             yield f"{several(counts['empty'], 'row')} without {what}"
         yield from (str(name) for name in rows.columns if name not in self._used)
+
+
+def _unopened(counts: Counter[str]) -> dict[str, int]:
+    return {key.removeprefix(_LACKS): n for key, n in counts.items() if key.startswith(_LACKS)}

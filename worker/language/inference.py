@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.worker.language import tokens
 from fluffle.worker.language.base import padding_of
-from fluffle.worker.language.columns import Chat, check_columns, is_chat, text_at
+from fluffle.worker.language.chats import Chat
+from fluffle.worker.language.columns import check_columns, is_chat, text_at
 from fluffle.worker.language.loss import inputs_of
 from fluffle.worker.language.rows import SUFFIXES, rows_of
 from fluffle.worker.language.task import Material

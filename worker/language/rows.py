@@ -11,11 +11,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from fluffle.base.errors import describe, needs
 from fluffle.schemas import UserError
+from fluffle.worker.files.sheets import DELIMITERS, without_sep_line
 
 SUFFIXES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet")
-_DELIMITERS = ",;\t"
 
 #: A row, after its place, such as "line 7".
 Placed = tuple[str, Any]
@@ -50,7 +52,7 @@ def rows_of(data: Any) -> Rows:
         return _rows("the data", _numbered(data))
     if hasattr(data, "iloc"):
         filled = data.astype(object).where(data.notna(), None)
-        return _rows("the data frame", _numbered(filled.to_dict("records")))
+        return _rows("the data frame", _of_columns(filled.to_dict("records")))
     if isinstance(data, Mapping) and "train" in data:
         raise UserError(
             f"the data have the parts {', '.join(data)}. Pass data['train'], and a part for "
@@ -61,7 +63,7 @@ def rows_of(data: Any) -> Rows:
             "the data must be a file, a list of dicts, a data frame, or a data set of Hugging Face "
             f"without streaming. They are a {type(data).__name__}."
         )
-    rows = _rows("the data set", _numbered(data.to_list()))
+    rows = _rows("the data set", _of_columns(data.to_list()))
     features = data.features.items()
     rows.classes.update({name: kind.names for name, kind in features if hasattr(kind, "names")})
     return rows
@@ -84,6 +86,19 @@ def _rows(source: str, placed: Iterator[Placed]) -> Rows:
 
 def _numbered(rows: list[Any]) -> Iterator[Placed]:
     return ((f"row {number}", row) for number, row in enumerate(rows, 1))
+
+
+def _of_columns(rows: list[dict[str, Any]]) -> Iterator[Placed]:
+    return _numbered([{name: _plain(cell) for name, cell in row.items()} for row in rows])
+
+
+def _plain(cell: Any) -> Any:
+    """Arrow gives each dict in a column the keys of all others. A data frame has arrays."""
+    if isinstance(cell, np.ndarray):
+        cell = cell.tolist()
+    if isinstance(cell, dict):
+        return {key: _plain(value) for key, value in cell.items() if value is not None}
+    return [*map(_plain, cell)] if isinstance(cell, list) else cell
 
 
 def _of_file(file: Path) -> Iterator[Placed]:
@@ -119,7 +134,7 @@ def _of_parquet(file: Path, content: bytes) -> Iterator[Placed]:
         import pyarrow as pa
         from pyarrow import parquet
     try:
-        return _numbered(parquet.read_table(pa.BufferReader(content)).to_pylist())
+        return _of_columns(parquet.read_table(pa.BufferReader(content)).to_pylist())
     except (OSError, pa.ArrowException) as error:
         raise UserError(f"{file} cannot be read: {describe(error, 200)}") from None
 
@@ -146,8 +161,10 @@ def _parsed(file: Path, text: str, first_line: int) -> Any:
 
 
 def _of_csv(file: Path, text: str) -> Iterator[Placed]:
+    rest, named = without_sep_line(text.encode())
+    text = rest.decode()
     header = next((line for line in io.StringIO(text, newline=None) if line.strip()), "")
-    delimiter = max(_DELIMITERS, key=header.count)
+    delimiter = named or max(DELIMITERS, key=header.count)
     records = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True)
     names: list[str] = []
     limit = csv.field_size_limit(max(len(text), 1))

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import copy
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.base.errors import describe
+from fluffle.base.errors import describe, printable
 from fluffle.schemas import UserError
-from fluffle.worker.language.columns import Chat
+from fluffle.worker.language.chats import Chat, is_answer
+
+#: This text shows where a template writes a part of a message.
+_MARK = "fluffle0mark"
+_OTHER_TEMPLATE = "Pass a tokenizer= with another chat_template"
 
 
 class Tokens(NamedTuple):
@@ -19,6 +23,15 @@ class Tokens(NamedTuple):
     ids: NDArray[np.int32]
     #: Whether the loss counts each token.
     counts: NDArray[np.bool_]
+
+
+class _Answered(NamedTuple):
+    """The text of a chat that ends with an answer."""
+
+    text: str
+    start: int
+    #: What the template writes when it asks, but not before this answer.
+    lacks: str = ""
 
 
 def of_text(tokenizer: Any, text: str) -> Tokens:
@@ -36,34 +49,96 @@ def to_classify(tokenizer: Any, text: str, max_length: int) -> tuple[Tokens, boo
     return Tokens(np.array(ids, np.int32), np.ones(len(ids), bool)), is_cut
 
 
-def of_chat(tokenizer: Any, chat: Chat) -> Iterator[Tokens]:
-    """Yields a chat in which the assistant's answers count, each with its end token.
+def of_chat(tokenizer: Any, chat: Chat, tools: Any = None) -> tuple[list[Tokens], list[str]]:
+    """Returns a chat in which the assistant's answers count, each with its end token. Also returns
+    the opening, such as "<think>", of each answer that lacks the one with which the template asks.
 
-    Few templates mark the answers. So an answer is what its message adds to the text with which the
-    model would be asked. If a template rewrites earlier messages, each answer is an example.
-    Raises: UserError.
+    If a template rewrites earlier messages, each answer is an example. Raises: UserError.
     """
-    places = [i for i, one in enumerate(chat) if i and one["role"] == "assistant"]
+    places = [i for i, one in enumerate(chat) if i and is_answer(one)]
     if not places:
-        return
+        return [], []
     if not tokenizer.chat_template:
+        if tools or places != [len(chat) - 1] or any("tool_calls" in one for one in chat):
+            raise UserError(f"this chat needs a chat template. {_OTHER_TEMPLATE}.")
         asked = prompt_ids(tokenizer, chat[:-1])
         answer = tokenizer(chat[-1]["content"], add_special_tokens=False, verbose=False)
         ids = np.array([*asked, *answer["input_ids"], _end_of(tokenizer)], np.int32)
-        yield Tokens(ids, np.arange(len(ids)) >= len(asked))
-        return
-    questions = [_rendered(tokenizer, chat[:place], asks=True) for place in places]
-    answered = [_rendered(tokenizer, chat[: place + 1], asks=False).rstrip() for place in places]
-    if not all(map(str.startswith, answered, questions)):
+        return [Tokens(ids, np.arange(len(ids)) >= len(asked))], []
+    for before, place in zip([-1, *places], places, strict=False):
+        _check_written(tokenizer, chat[: place + 1], tools, before + 1)
+    answers = [_answered(tokenizer, chat[: place + 1], tools) for place in places]
+    whole = answers[-1].text
+    spans = [(one.start, len(one.text)) for one in answers]
+    if all(whole.startswith(one.text) for one in answers):
+        found = [_marked(tokenizer, whole, spans)]
+    else:
+        found = [_marked(tokenizer, one.text, [at]) for one, at in zip(answers, spans, strict=True)]
+    return found, [one.lacks for one in answers if one.lacks]
+
+
+def _answered(tokenizer: Any, chat: Chat, tools: Any) -> _Answered:
+    """Few templates mark the answers. So an answer is what its message adds to the text with which
+    the model would be asked. Raises: UserError.
+    """
+    question = _rendered(tokenizer, chat[:-1], tools, asks=True)
+    text = _rendered(tokenizer, chat, tools).rstrip()
+    found = _Answered(text, len(question))
+    if not text.startswith(question):
+        found = _opened(tokenizer, chat, tools, question, text)
+    last = chat[-1]
+    inside, closes, _ = last["content"].rpartition("</think>")
+    thoughts = [last.get(key) for key in ("reasoning_content", "reasoning", "thinking")]
+    thoughts.append(closes and inside.strip().removeprefix("<think>"))
+    if any(one and str(one).strip() not in found.text[found.start :] for one in thoughts):
+        raise UserError(f"the chat template leaves out an answer's reasoning. {_OTHER_TEMPLATE}.")
+    return found
+
+
+def _opened(tokenizer: Any, chat: Chat, tools: Any, question: str, text: str) -> _Answered:
+    """Some templates open the answer when they ask, as with "<think>". Raises: UserError."""
+    marked = _rendered(tokenizer, [*chat[:-1], {"role": "assistant", "content": _MARK}], tools)
+    head, _, tail = marked.rstrip().rpartition(_MARK)
+    if not (head and question.startswith(head) and text.startswith(head)):
         raise UserError(
             "with an answer, the chat template writes another beginning than without it, so the "
-            "answer cannot be found. Pass a tokenizer= with another chat_template."
+            f"answer cannot be found. {_OTHER_TEMPLATE}."
         )
-    spans = [(len(asked), len(text)) for asked, text in zip(questions, answered, strict=True)]
-    if all(map(answered[-1].startswith, answered)):
-        yield _marked(tokenizer, answered[-1], spans)
-    else:
-        yield from (_marked(tokenizer, one, [at]) for one, at in zip(answered, spans, strict=True))
+    opening = question.removeprefix(head).strip()
+    content = chat[-1]["content"].lstrip()
+    if opening and content.startswith(opening) and "tool_calls" not in chat[-1]:
+        return _Answered(question + content.removeprefix(opening).lstrip() + tail, len(question))
+    return _Answered(text, len(head), opening)
+
+
+def _check_written(tokenizer: Any, chat: Chat, tools: Any, first: int) -> None:
+    """Templates skip what they do not know. Raises: UserError if this one skips the tools, or a
+    part of the messages from the place ``first`` on.
+    """
+    parts: dict[str, str] = {}
+
+    def mark(part: str) -> str:
+        text = f"{_MARK}{len(parts)}x"
+        parts[text] = part
+        return text
+
+    marked = copy.deepcopy(chat[first:])
+    for message in marked:
+        if message["content"].strip():
+            role = printable(str(message["role"]), 40)
+            beside = " beside tool_calls" * ("tool_calls" in message)
+            message["content"] += mark(f"the content of the role {role!r}{beside}")
+        for call in message.get("tool_calls", ()):
+            call["function"]["name"] += mark("tool_calls")
+    text = _rendered(tokenizer, [*chat[:first], *marked], tools)
+    skipped = [part for one, part in parts.items() if one not in text]
+    if tools and text == _rendered(tokenizer, [*chat[:first], *marked], None):
+        skipped.append("the column of tools")
+    if skipped:
+        raise UserError(
+            f"the chat template leaves out {skipped[0]}. {_OTHER_TEMPLATE}, or remove this part "
+            "from the data."
+        )
 
 
 def prompt_ids(tokenizer: Any, prompt: Chat | str) -> list[int]:
@@ -72,7 +147,7 @@ def prompt_ids(tokenizer: Any, prompt: Chat | str) -> list[int]:
         return _open_ended(tokenizer, prompt)
     if not tokenizer.chat_template:
         return _open_ended(tokenizer, "".join(f"{one['content']}\n" for one in prompt))
-    text = _rendered(tokenizer, prompt, asks=True)
+    text = _rendered(tokenizer, prompt, None, asks=True)
     return [*tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]]
 
 
@@ -81,7 +156,7 @@ def end_tokens(tokenizer: Any) -> set[int]:
     ends = {_end_of(tokenizer)}
     if tokenizer.chat_template:
         chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
-        last = int(next(of_chat(tokenizer, chat)).ids[-1])
+        last = int(of_chat(tokenizer, chat)[0][0].ids[-1])
         ends |= {last} & tokenizer.added_tokens_decoder.keys()
     return ends
 
@@ -98,11 +173,17 @@ def _open_ended(tokenizer: Any, text: str) -> list[int]:
     return ids[:-1] if ids[-1:] == [tokenizer.eos_token_id] else ids
 
 
-def _rendered(tokenizer: Any, chat: Chat, asks: bool) -> str:
+def _rendered(tokenizer: Any, chat: Chat, tools: Any, asks: bool = False) -> str:
     try:
-        return str(tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=asks))
+        text = tokenizer.apply_chat_template(
+            chat, tools=tools, tokenize=False, add_generation_prompt=asks
+        )
     except Exception as error:  # a template can raise any error
-        raise UserError(f"the chat template refuses the chat: {describe(error, 200)}") from error
+        raise UserError(
+            f"the chat template refuses the chat ({describe(error, 200)}). Correct the chat, or "
+            "pass a tokenizer= with another chat_template."
+        ) from error
+    return str(text)
 
 
 def _marked(tokenizer: Any, text: str, spans: list[tuple[int, int]]) -> Tokens:

@@ -54,6 +54,7 @@ def saved(kind: str, folder: Path) -> Any:
         file.write_text(json.dumps(ROWS, indent=2))
     elif kind.startswith("csv"):
         with file.open("w", newline="", encoding="utf-8-sig") as opened:
+            opened.write("sep=:\r\n" * ("sep" in kind))
             writer = csv.DictWriter(opened, [*ROWS[0]], delimiter=kind[-1])
             writer.writeheader()
             writer.writerows(ROWS)
@@ -65,7 +66,8 @@ def saved(kind: str, folder: Path) -> Any:
 
 
 @pytest.mark.parametrize(
-    "kind", ["jsonl", "jsonl 16", "json", "csv ,", "csv ;", "parquet", "frame", "dataset"]
+    "kind",
+    ["jsonl", "jsonl 16", "json", "csv ,", "csv ;", "csv sep=:", "parquet", "frame", "dataset"],
 )
 def test_every_form_of_data_gives_the_same_texts(tiny: Path, tmp_path: Path, kind: str) -> None:
     found, texts = read(tiny, saved(kind, tmp_path), client="user")
@@ -132,8 +134,8 @@ def test_one_line_says_what_was_cut_and_left_out(tiny: Path) -> None:
         (ROWS, {"classes": ["a", "b"]}, "classes= is for a classifier"),
         (ROWS, {"client": "user", "test": 0.1}, "none is left to test"),
         ([*ROWS, {"prompt": "a", "answer": "b"}], {"client": "user"}, "row 3: user is empty"),
-        ([{"messages": [{"from": "human", "value": "a"}]}], {}, "row 1: messages must be a list"),
-        ([{"prompt": CHAT, "answer": "a"}], {}, "write messages='prompt'"),
+        ([{"messages": ["a"]}], {}, "row 1: messages must be a list"),
+        ([{"text": CHAT}], {}, "write messages='text'"),
         ("absent.jsonl", {}, "there is no file"),
     ],
 )
@@ -159,3 +161,93 @@ def test_a_damaged_file_is_refused_by_its_line(
     (tmp_path / name).write_bytes(content)
     with pytest.raises(fl.UserError, match=said):
         read(tiny, tmp_path / name)
+
+
+def says(role: str, content: Any, **more: Any) -> dict[str, Any]:
+    return {"role": role, "content": content, **more}
+
+
+ASKED = says("user", "q")
+SAID = says("assistant", "a")
+CALLS = says("assistant", None, tool_calls=[{"function": {"name": "f", "arguments": '{"x": 1}'}}])
+WITH_TOOLS = (
+    "{{ tools | tojson if tools }}{% for m in messages %}<{{ m.role }}>{{ '' + m.content }}"
+    "{% for call in m.tool_calls %}{{ call.function | tojson }}{% endfor %}<end>{% endfor %}"
+    "{% if add_generation_prompt %}<assistant>{% endif %}"
+)
+#: As the templates of reasoning models, it opens the answer, and writes no finished reasoning.
+THINKS = (
+    "{% for m in messages if m.role != 'system' %}<{{ m.role }}>"
+    "{{ m.content.split('</think>')[-1] }}<end>{% endfor %}"
+    "{% if add_generation_prompt %}<assistant><think>\n{% endif %}"
+)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"messages": [*CHAT[:2], CHAT[2] | {"weight": 0}, CHAT[3], CHAT[4] | {"weight": 1}]},
+        {"prompt": CHAT[:4], "completion": CHAT[4:]},
+        {"prompt": json.dumps(CHAT[1:4]), "completion": "two", "System": "s"},
+    ],
+)
+def test_earlier_answers_can_be_only_context(tiny: Path, row: dict[str, Any]) -> None:
+    [(whole, _)], _ = read(tiny, [{"messages": CHAT}])
+    assert read(tiny, [row])[0] == [(whole, "two<end>")]
+
+
+def test_other_common_forms_lose_no_part(tiny: Path) -> None:
+    speakers = {"system": "system", "user": "human", "assistant": "gpt"}
+    shared = [{"from": speakers[one["role"]], "value": one["content"]} for one in CHAT]
+    in_parts = [says(one["role"], [{"type": "text", "text": one["content"]}]) for one in CHAT]
+    expected, _ = read(tiny, [{"messages": CHAT}])
+    assert read(tiny, [{"conversations": shared}])[0] == expected
+    assert read(tiny, [{"messages": in_parts}])[0] == expected
+    row = {"system": "s", "instruction": "q", "input": "i", "response": "[]"}
+    [(whole, _)], texts = read(tiny, [row])
+    assert whole == "<system>s<end>\n<user>q\n\ni<end>\n<assistant>[]<end>"
+    assert "answer='response', with system;" in texts.understood
+
+
+def test_tools_and_their_calls_reach_the_template(tiny: Path, tmp_path: Path) -> None:
+    import pandas as pd
+
+    rows = [{"messages": [ASKED, CALLS], "tools": [{key: "f"}]} for key in ("name", "title")]
+    pd.DataFrame(rows).to_parquet(tmp_path / "a.parquet")
+    call = '{"name": "f", "arguments": {"x": 1}}<end>'
+    for data in (rows, tmp_path / "a.parquet", pd.read_parquet(tmp_path / "a.parquet")):
+        found, _ = read(tiny, data, tokenizer=with_template(tiny, WITH_TOOLS))
+        assert found[0] == ('[{"name": "f"}]<user>q<end><assistant>' + call, call)
+
+
+def test_a_template_may_open_the_answer_when_it_asks(tiny: Path) -> None:
+    rows = [{"prompt": "q", "answer": answer} for answer in ("<think>\nhm</think>a", "<b>")]
+    found, texts = read(tiny, rows, tokenizer=with_template(tiny, THINKS))
+    assert found == [
+        ("<user>q<end><assistant><think>\nhm</think>a<end>", "hm</think>a<end>"),
+        ("<user>q<end><assistant><b><end>", "<b><end>"),
+    ]
+    assert texts.has_doubts
+    assert "1 answer without the <think> with which the template asks" in texts.understood
+
+
+@pytest.mark.parametrize(
+    ("row", "said"),
+    [
+        ({"messages": [ASKED, CALLS]}, "leaves out tool_calls. Pass a tokenizer="),
+        ({"messages": [ASKED, SAID], "tools": [{"name": "f"}]}, "leaves out the column of tools"),
+        ({"messages": [ASKED, SAID], "system": "s"}, "leaves out the content of the role 'system'"),
+        ({"messages": [ASKED, SAID | {"thinking": "hm"}]}, "leaves out an answer's reasoning"),
+        ({"prompt": "q", "answer": "hm</think>a"}, "leaves out an answer's reasoning"),
+        ({"messages": CHAT, "system": "t"}, "has another system message"),
+        ({"messages": [ASKED, says("assistant", None)]}, "row 1: message 2 has no content"),
+        ({"messages": [ASKED, says("assistant", "")]}, "no chat has an answer"),
+        ({"messages": [ASKED, SAID | {"weight": 0.5}]}, "must be 0 or 1"),
+        ({"messages": [says("user", [{"type": "image"}]), SAID]}, "must be a text"),
+        ({"messages": [ASKED, SAID | {"tool_calls": ["f"]}]}, "tool_calls of message 2 must be"),
+        ({"conversations": [{"from": "bing", "value": "a"}]}, "is from 'bing'"),
+    ],
+)
+def test_no_part_of_a_chat_is_dropped(tiny: Path, row: dict[str, Any], said: str) -> None:
+    with pytest.raises(fl.UserError, match=said):
+        read(tiny, [row], tokenizer=with_template(tiny, THINKS))
