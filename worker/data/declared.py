@@ -291,3 +291,11 @@ def renumbered(y: Nested, names: Sequence[str], classes: Sequence[str], source: 
         )
     places = np.array([classes.index(name) for name in there.values()], y.dtype)
     return places[np.searchsorted(numbers, y)]
+
+
+def labels_in(config: Any) -> list[str]:
+    """Returns the labels that a configuration of Transformers names, in the outputs' order."""
+    by_number = getattr(config, "id2label", None) or {}
+    labels = [str(by_number[number]) for number in sorted(by_number, key=int)]
+    are_placeholders = labels == [f"LABEL_{number}" for number in range(len(labels))]
+    return [] if are_placeholders else labels

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from fluffle.schemas import Plan
@@ -41,11 +41,3 @@ def saved_model(folder: Path, best: bool = False) -> Path | None:
     stems = (prefix + TRAINED, "best" if best else "model")
     names = [prefix + ADAPTER, *(stem + suffix for stem in stems for suffix in _SUFFIXES)]
     return next((folder / name for name in names if (folder / name).exists()), None)
-
-
-def labels_in(config: Any) -> list[str]:
-    """Returns the labels that a configuration of Transformers names, in the outputs' order."""
-    by_number = getattr(config, "id2label", None) or {}
-    labels = [str(by_number[number]) for number in sorted(by_number, key=int)]
-    are_placeholders = labels == [f"LABEL_{number}" for number in range(len(labels))]
-    return [] if are_placeholders else labels

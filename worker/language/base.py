@@ -15,7 +15,7 @@ from typing import Any
 
 from fluffle.base.errors import describe
 from fluffle.schemas import UserError
-from fluffle.worker.engines.model_files import labels_in
+from fluffle.worker.data.declared import labels_in
 from fluffle.worker.language.labels import check_head
 
 _log = logging.getLogger(__name__)

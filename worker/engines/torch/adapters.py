@@ -14,12 +14,8 @@ from torch import nn
 
 from fluffle.base.errors import describe, printable
 from fluffle.schemas import UserError
-from fluffle.worker.engines.model_files import (
-    ADAPTER_CLASSES,
-    ADAPTER_CONFIG,
-    ADAPTER_FILES,
-    labels_in,
-)
+from fluffle.worker.data.declared import labels_in
+from fluffle.worker.engines.model_files import ADAPTER_CLASSES, ADAPTER_CONFIG, ADAPTER_FILES
 
 #: With other values of these settings, the same weights would compute something else.
 _SETTINGS = (
