@@ -75,6 +75,8 @@ class DataDescription(BaseModel, frozen=True):
     files: dict[str, ExampleFacts] = {}
     #: What the task has returned, by method: ``dataset()``, ``validation()`` and ``test()``.
     parts: dict[str, ExampleFacts] = {}
+    #: The hash of a language task's pretrained model, if it is known.
+    base: str | None = None
 
     @property
     def of_model(self) -> ExampleFacts | None:
@@ -87,6 +89,8 @@ class DataDescription(BaseModel, frozen=True):
         for name, before in (self.files | self.parts).items():
             if name in after and (change := before.change_to(after[name])):
                 return f"{name} {change}"
+        if self.base and now.base and self.base != now.base:
+            return f"the pretrained model has sha256={now.base!r} instead of {self.base!r}"
         return None
 
 

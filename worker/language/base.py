@@ -82,7 +82,9 @@ class Base:
         if isinstance(self.model, str):
             model, new = self._loaded(folder, classes)
         elif hasattr(self.model, "state_dict"):
-            model = _sharing_copy(self.model)
+            # Initialisations such as OLoRA write into the base.
+            writes = getattr(self.lora, "init_lora_weights", True) not in (True, False, "gaussian")
+            model = copy.deepcopy(self.model) if writes else _sharing_copy(self.model)
         else:
             model = self.model()
         _check_fits(model, tokenizer, classes, self.name)
@@ -109,6 +111,13 @@ class Base:
             count = sum(one.numel() for one in trained)
             _log.info("%s", f"{self.name}: {count:,} weights train; the base has sha256={found!r}")
         return model
+
+    def known_sha256(self, folder: Path, tokenizer: Any, classes: Sequence[str]) -> str | None:
+        """Returns the base's hash; None for an unpinned object, which may have random parts."""
+        if self.sha256 or not isinstance(self.model, str):
+            return self.sha256
+        model, new = self._loaded(folder, classes)
+        return _sha256_of(model, tokenizer, new)
 
     def _config(self, folder: Path) -> Any:
         """Returns None for a function, because only its model has a configuration."""

@@ -34,6 +34,8 @@ def generated(
         raise UserError("generate takes a text, a list of messages, or a list of these")
     if any(isinstance(one, str) for one in prompts) and _asks(material, as_question):
         prompts = [_question(one) if isinstance(one, str) else one for one in prompts]
+    if options.get("return_dict_in_generate"):
+        raise UserError("generate returns texts. For return_dict_in_generate, use run.model.")
     model = _placed(model)
     answers = [_answer(model, material.tokenizer, one, options) for one in prompts]
     return answers[0] if is_one else answers
@@ -55,7 +57,8 @@ def _question(text: str) -> Chat:
     return [{"role": "user", "content": text}]
 
 
-def _answer(model: Any, tokenizer: Any, prompt: Chat | str, options: dict[str, Any]) -> str:
+def _answer(model: Any, tokenizer: Any, prompt: Chat | str, options: dict[str, Any]) -> Any:
+    """Returns a text, or a list if the options ask for several."""
     import torch
 
     ids = torch.tensor([tokens.prompt_ids(tokenizer, prompt)], device=model.device)
@@ -66,14 +69,17 @@ def _answer(model: Any, tokenizer: Any, prompt: Chat | str, options: dict[str, A
     declared = np.ravel(model.generation_config.eos_token_id or []).tolist()
     usual = {
         "do_sample": False,
+        "num_return_sequences": 1,
         "eos_token_id": sorted({*declared, *tokens.end_tokens(tokenizer)}),
         "pad_token_id": padding_of(tokenizer),
     }
     room = {"max_new_tokens": min(options["max_new_tokens"], positions - length)}
     mask = torch.ones_like(ids)
     whole = model.generate(input_ids=ids, attention_mask=mask, **usual | options | room)
-    text = str(tokenizer.decode(whole[0, length:], skip_special_tokens=True))
-    return text if isinstance(prompt, str) else text.strip()
+    texts = [str(tokenizer.decode(one[length:], skip_special_tokens=True)) for one in whole]
+    if not isinstance(prompt, str):
+        texts = [text.strip() for text in texts]
+    return texts if len(texts) > 1 else texts[0]
 
 
 def classified(model: Any, material: Material, given: Any) -> NDArray[np.float32]:

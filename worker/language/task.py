@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+import hashlib
 import importlib.util
-import json
 import os
 import sys
 from collections.abc import Sequence
@@ -11,12 +12,15 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar
+from weakref import WeakKeyDictionary
 
 from numpy.typing import NDArray
 
 from fluffle.base.own_frames import OWN_MODULE
-from fluffle.plugins.code_files import GIVEN, comments_on
+from fluffle.plugins.code_files import GIVEN
+from fluffle.plugins.plain_code import plain
 from fluffle.schemas import UserError
+from fluffle.schemas.provenance import DataDescription
 from fluffle.worker.data.origins import Origin, note
 from fluffle.worker.data.partitions import BY_LABEL
 from fluffle.worker.data.structure import Examples
@@ -24,14 +28,16 @@ from fluffle.worker.language.base import Base, padding_of
 from fluffle.worker.language.columns import Columns, columns_in
 from fluffle.worker.language.corpus import GROUP, Reader, Texts
 from fluffle.worker.language.defaults import defaults_for
+from fluffle.worker.language.description import arguments_in, text_of
 from fluffle.worker.language.loss import Perplexity, inputs_of, labels_of, loss_by_token
 from fluffle.worker.language.rows import rows_of
 from fluffle.worker.tasks.torch.data import Part
-from fluffle.worker.tasks.torch.description import described, is_module
 from fluffle.worker.tasks.torch.task import TorchTask
 
-#: In a run's copy of a script's task, this begins the line with the arguments.
-_ARGUMENTS = "# language_task: "
+#: The tasks of a script that still exist, the newest last, each with its description.
+_made: WeakKeyDictionary[type[TorchTask], str] = WeakKeyDictionary()
+#: The newest one exists even if the script has given it no name. Others must free their models.
+_newest: type[TorchTask] | None = None
 
 
 @dataclass(frozen=True)
@@ -90,6 +96,15 @@ class Material:
     def texts(self, part: str) -> Texts:
         """Returns the examples of "dataset" or "test"."""
         return self._read[1][part]
+
+    def fingerprint(self, part: str) -> str:
+        """Returns a hash of a part's tokens, and of each text's class or category and client."""
+        texts = self.texts("test" if part == "test" else "dataset")
+        data = texts.data
+        lengths = [len(one.ids) for one in texts.tokens]
+        owners = None if data.owners is None else data.owners.tolist()
+        content = repr([texts.sha256, lengths, data.y.tolist(), owners, data.clients])
+        return hashlib.sha256(content.encode()).hexdigest()
 
     @cached_property
     def _read(self) -> tuple[Columns, dict[str, Texts]]:
@@ -172,6 +187,13 @@ class LanguageTask(TorchTask, label=GROUP):
         loss = loss_by_token(model, batch)
         return loss, loss
 
+    def _fluffle_facts(self, part: str) -> dict[str, Any]:
+        return {"inputs": "text", "range": "", "fingerprint": self.material.fingerprint(part)}
+
+    def _fluffle_base(self) -> str | None:
+        material = self.material
+        return self.request.base.known_sha256(material.folder, material.tokenizer, material.classes)
+
     def _returned(self, part: str) -> Any:
         if part not in self._parts:
             texts: Texts = getattr(self, part)()
@@ -220,10 +242,12 @@ def language_task(
     sha256: the hash that the base must have. Each run prints it.
     Raises: UserError.
     """
+    global _newest
     _check_installed()
     prompts = (prompt,) if isinstance(prompt, str) else tuple(prompt or ())
     request = Request(
-        Base(_plain(model), _plain(tokenizer), lora, sha256),
+        # A script may change these objects for its next run.
+        Base(_plain(model), copy.deepcopy(_plain(tokenizer)), copy.deepcopy(lora), sha256),
         _plain(data),
         _plain(test),
         Columns(text or (label and "text"), label, prompts, answer, messages),
@@ -235,19 +259,56 @@ def language_task(
     _check(request)
     module = str(sys._getframe(1).f_globals.get("__name__"))
     own: dict[str, Any] = {"__module__": module, "request": request}
-    if not module.startswith(OWN_MODULE):
-        own |= _of_script(Material(request, Path.cwd()))
-    return _task_with(own)
+    if module.startswith(OWN_MODULE):
+        return _task_with(own)
+    own |= _of_script(Material(request, Path.cwd()))
+    _newest = _task_with(own)
+    _made[_newest] = own[GIVEN]
+    return _newest
 
 
-def as_stored(text: str) -> type[TorchTask] | None:
-    """Returns a script's task without its data, from a run's copy of it. None if the script has
-    passed a model or a tokenizer as an object.
+def task_of_copy(
+    copy_of_run: Path, data: DataDescription, own: type | None, accept_changes: bool
+) -> type:
+    """Returns the task that a run's copy describes: one of this process, or else a new one without
+    data. Raises: UserError if that needs an object of the script.
+
+    own: the task that this process has given the run. accept_changes: prefer the newest task.
     """
-    lines = [line for line in text.splitlines() if line.startswith(_ARGUMENTS)]
-    stored = json.loads(lines[0].removeprefix(_ARGUMENTS)) if lines else {}
-    if not (stored.get("model") and stored.get("tokenizer")):
-        return None
+    if accept_changes and _newest is not None:
+        return _newest
+    text = copy_of_run.read_text(encoding="utf-8")
+    code = plain(text.encode())
+    alike = [task for task, its in reversed([*_made.items()]) if plain(its.encode()) == code]
+    if own is not None and own in alike:
+        return own
+    for task in alike:  # baselines need the texts
+        if _made[task] == text and _has_data(vars(task)["read"], data):
+            return task
+    stored = arguments_in(text)
+    if stored["model"] and stored["tokenizer"]:
+        return _as_stored(stored, text)
+    if alike:
+        return alike[0]
+    what = "its tokenizer as an object" if stored["model"] else "its model as an object or function"
+    cause = f"the run's fl.language_task got {what}, which a run does not store"
+    if _newest is None:
+        raise UserError(
+            f"{cause}. First call fl.language_task in Python as you did for the run, and then use "
+            "fl.load."
+        )
+    raise UserError(
+        f"{cause}, and the tasks of this process differ from {copy_of_run}. Call fl.language_task "
+        "again as you did for the run. Or take the newest task: fl.load(…, accept_changes=True)."
+    )
+
+
+def _has_data(material: Material, data: DataDescription) -> bool:
+    parts = data.parts.items()
+    return all(material.fingerprint(part.rstrip("()")) == one.fingerprint for part, one in parts)
+
+
+def _as_stored(stored: dict[str, Any], text: str) -> type[TorchTask]:
     _check_installed()
     lora = stored["lora"]
     if isinstance(lora, dict):
@@ -270,38 +331,19 @@ def _of_script(material: Material) -> dict[str, Any]:
     """A script's data are read at once, because they decide the run's clients and defaults."""
     train = material.texts("dataset")
     base = material.request.base
-    own: dict[str, Any] = {"read": material, GIVEN: _described(material)}
+    reading = {
+        "columns": vars(material.columns),
+        "classes": material.classes,
+        "max_length": material.max_length,
+    }
+    text = text_of(base, material.folder, material.tokenizer, reading)
+    own: dict[str, Any] = {"read": material, GIVEN: text}
     own["_fluffle_defaults"] = partial(
         defaults_for, len(train), base.has_adapter, bool(material.request.category)
     )
     if train.data.owners is not None:
         own |= {"is_natural": True, "clients_of_data": len({*train.data.owners.tolist()})}
     return own
-
-
-def _described(material: Material) -> str:
-    """Describes the task, so that a run notices a change, and ``as_stored`` can make it again."""
-    base = material.request.base
-
-    def named(given: Any) -> str | None:
-        if not isinstance(given, str):
-            return None
-        return str(material.folder / given) if (material.folder / given).is_dir() else given
-
-    stored = {
-        "model": named(base.model),
-        "tokenizer": named(base.model if base.tokenizer is None else base.tokenizer),
-        "lora": base.lora.to_dict() if hasattr(base.lora, "to_dict") else base.lora,
-        "columns": vars(material.columns),
-        "classes": material.classes,
-        "max_length": material.max_length,
-    }
-    arguments = json.dumps(
-        stored, default=lambda one: sorted(one) if type(one) is set else str(one)
-    )
-    hashes = [f"{part}: {material.texts(part).sha256}" for part in ("dataset", "test")]
-    layers = described(base.model, None, None, {}) if is_module(base.model) else ""
-    return f"{_ARGUMENTS}{arguments}\n{comments_on(hashes, [])}{layers}"
 
 
 def _plain(given: Any) -> Any:

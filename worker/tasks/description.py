@@ -65,7 +65,8 @@ def _facts_of_part(
     }
     are_as_read = is_as_read(x) and columns_of(x) == names["columns"]
     encoding = _encoding(task, examples)
-    return facts.model_copy(update=names | {"encoding": encoding, "are_as_read": are_as_read})
+    facts = facts.model_copy(update=names | {"encoding": encoding, "are_as_read": are_as_read})
+    return facts.model_copy(update=task._fluffle_facts(part))
 
 
 def _classes(task: Task, examples: Examples) -> tuple[str, ...]:

@@ -266,6 +266,14 @@ class Task(ABC):
         count = count_of(_given(self, "dataset").y)
         return held_out(count, self.validation_share, self.seed, owners)
 
+    def _fluffle_facts(self, part: str) -> dict[str, Any]:
+        """Returns the ``ExampleFacts`` of a part that its arrays do not show."""
+        return {}
+
+    def _fluffle_base(self) -> str | None:
+        """Returns the hash of the pretrained model, if it is known."""
+        return None
+
     def _returned(self, part: str) -> Any:
         """Calls a method such as ``dataset``. Returns its examples as arrays or batches."""
         return getattr(self, part)()

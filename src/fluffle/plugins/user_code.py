@@ -75,6 +75,11 @@ def as_registered(earlier: type | None) -> Iterator[None]:
         _earlier.reset(token)
 
 
+def earlier_class() -> type | None:
+    """Returns the class of the surrounding ``as_registered``."""
+    return _earlier.get()
+
+
 def registered(name: str, what: str) -> type | None:
     """Returns the class that ``give`` has registered under this name, or None if the name is not
     from ``give``.

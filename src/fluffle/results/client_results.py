@@ -71,6 +71,19 @@ def has_results_by_client(folder: Path) -> bool:
     return any(f"{TEST}version" in row for row in _stored(folder / CLIENTS).values())
 
 
+def number_of(ledger: LedgerReader, client: str) -> str:
+    """Returns the number of the client with this name. Numbers and other texts stay."""
+    stored = _stored(ledger.folder / CLIENTS)
+    named = next((number for number, row in stored.items() if row.get("name") == client), client)
+    if client not in stored:
+        return named
+    if named != client:
+        _log.warning(
+            f"{client} is read as a client's number. The client named {client} is number {named}."
+        )
+    return client
+
+
 def with_results(ledger: LedgerReader, rows: Sequence[Row]) -> list[Row]:
     """Returns the rows of ``client_rows`` with each client's name, test results and baselines."""
     known = _stored(ledger.folder / CLIENTS)

@@ -27,6 +27,7 @@ from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.outputs import may_replace, trying_to
 from fluffle.base.rows import as_csv
 from fluffle.base.sizes import human_bytes
+from fluffle.results.client_results import number_of
 from fluffle.results.model import (
     Places,
     encoding_of_run,
@@ -111,6 +112,7 @@ def export(
             path = out or folder / f"metrics.{kind}"
         else:
             weights = read_weights(ledger, version)
+            client = None if client is None else number_of(ledger, client)
             state = None if client is None else state_of(ledger, client)
             name = {"last": "model", "best": "best"}.get(version, f"version-{version}")
             name += "" if client is None else f"-of-client-{client}"
@@ -252,7 +254,8 @@ def state_of(ledger: LedgerReader, client: str) -> Tensors:
         raise UserError(f"{client} is a site. A site's own weights are stored only at the site.")
     if not (client.isdecimal() and int(client) < experiment.task.clients):
         raise UserError(
-            f"--client {client}: the run's clients are 0 to {experiment.task.clients - 1}"
+            f"--client {client}: the run's clients are 0 to {experiment.task.clients - 1}, or "
+            "the names in run.clients"
         )
     if not experiment.keeps_models:
         raise UserError(

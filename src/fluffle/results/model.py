@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import ref
 
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE, CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.record import data_of
@@ -25,7 +26,7 @@ from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.base.errors import describe
 from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.plugins.registry import usual_code
-from fluffle.plugins.user_code import HERE, as_registered, forget_changed
+from fluffle.plugins.user_code import HERE, as_registered, earlier_class, forget_changed, registered
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import Stage
@@ -41,6 +42,8 @@ _log = logging.getLogger(__name__)
 
 #: What loads a PyTorch model's file, by its ending. An adapter is a folder.
 _LOADERS = {".safetensors": "load_state_dict", "": "PeftModel.from_pretrained"}
+#: The class with which this process has trained in a folder. Two classes may have the same text.
+TRAINED_WITH: dict[Path, ref[type]] = {}
 
 
 @dataclass(frozen=True)
@@ -79,9 +82,9 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
     code = folders[0]
     with ExitStack() as stack:
         needs_own_code = stage.code_sha256 is not None and not places.accept_changes
-        if needs_own_code and experiment.task.name.startswith(f"{HERE}:"):
-            if (stored := _language_task(experiment.task.name, stage, folder)) is not None:
-                stack.enter_context(as_registered(stored))
+        if (language := _language_task(experiment.task.name, stage, folder, places)) is not None:
+            stack.enter_context(as_registered(language))
+        elif needs_own_code and experiment.task.name.startswith(f"{HERE}:"):
             _warn_if_defined_again(experiment.task.name, stage, folder)
         elif needs_own_code:
             code = _unchanged([*folders, (folder / CODE).absolute()], stage, folder)
@@ -92,22 +95,26 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
         yield Plan.of(experiment, "delta", code=code, data=data)
 
 
-def _language_task(task: str, stage: Stage, folder: Path) -> type | None:
-    """Returns the ``language_task`` of a script's run, unless this process has that task."""
-    copy = folder / CODE / "LanguageTask.py"
-    if task != f"{HERE}:{copy.stem}" or not copy.is_file():
-        return None
-    files = files_of([task], Path())
-    if files and changed_file(stage, files) is None:
-        return None
-    from fluffle.worker.language.task import as_stored
+def _language_task(task: str, stage: Stage, folder: Path, places: Places) -> type | None:
+    """Returns the ``language_task`` of a script's run; None for other runs. Raises: UserError."""
+    from fluffle.worker.tasks.registry import in_use
 
-    return as_stored(copy.read_text(encoding="utf-8"))
+    copy = folder / CODE / "LanguageTask.py"
+    if task != f"{HERE}:{copy.stem}" or not copy.is_file() or in_use()[0] is not None:
+        return None
+    from fluffle.worker.language.description import ARGUMENTS
+    from fluffle.worker.language.task import task_of_copy
+
+    if not copy.read_bytes().startswith(ARGUMENTS.encode()):  # a user's class of this name
+        return None
+    return task_of_copy(copy, stage.data, earlier_class(), places.accept_changes)
 
 
 def _warn_if_defined_again(task: str, stage: Stage, folder: Path) -> None:
     """The copy of a class that was passed in Python cannot be executed, as it lacks its imports."""
     has_changed = changed_file(stage, files_of([task], Path())) is not None
+    if (own := TRAINED_WITH.get(folder.resolve())) is not None:
+        has_changed |= own() is not registered(task, "task")
     if has_changed and not (folder / ARCHITECTURE).exists():
         _log.warning(
             "The task was defined again after the run, and the model is built from the new "
@@ -194,23 +201,24 @@ def encoding_of_run(folder: Path, plan: Plan, task: Task | None) -> Encoding | N
     return encoding_at_site(task, "test") if task is not None and plan.residents else None
 
 
-def run_model(folder: Path, plan: Plan, places: Places, weights: Tensors) -> Any:
+def run_model(
+    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None = None
+) -> Any:
     """Returns the run's model with these weights. Call it inside ``plan_of_run``. Raises:
     UserError.
+
+    state: the state of a client, for this client's own model.
     """
     engine = engine_of_run(folder, plan)
     if engine.uses_keras:
-        return keras_model(folder, plan, places, weights, None)
-    return engine.model(plan, weights)
+        return keras_model(folder, plan, places, weights, state)
+    return engine.model(plan, weights, state)
 
 
 def keras_model(
     folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None
 ) -> keras.Model:
-    """As ``run_model``, from the first source of layers that works.
-
-    state: the state of a client, for this client's own model.
-    """
+    """As ``run_model``, from the first source of layers that works."""
     from fluffle.worker.tasks.registry import load_task, trying
     from fluffle.worker.training.keras import architecture, saving
 

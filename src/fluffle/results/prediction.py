@@ -23,14 +23,17 @@ from fluffle.worker.tasks.description import facts_without_sites
 from fluffle.worker.tasks.registry import load_task, trying
 
 
-def predictions(folder: Path, plan: Plan, places: Places, weights: Tensors, table: Any) -> Any:
+def predictions(
+    folder: Path, plan: Plan, places: Places, weights: Tensors, table: Any,
+    state: Tensors | None = None,
+) -> Any:  # fmt: skip
     """Returns the outputs for a table. Call it inside ``plan_of_run``. Raises: UserError."""
     # Only keras_task's model is known to need no code, because that task has no ``preprocess``.
     task = task_of(plan) if plan.task.name == f"{HERE}:KerasTask" else load_task(plan)
     if isinstance(task, LanguageTask):
         if not task.material.classes:
             raise UserError("this model continues texts, and has no classes. Use run.generate.")
-        model = run_model(folder, plan, places, weights)
+        model = _language_model(folder, plan, places, weights, state)
         return trying(task, lambda: classified(model, task.material, table))
     facts = last_stage(folder).data.of_model
     if facts is None and plan.residents:
@@ -46,7 +49,7 @@ def predictions(folder: Path, plan: Plan, places: Places, weights: Tensors, tabl
         )
     x = read_inputs(table, like=encoding)
     engine = engine_of_run(folder, plan)
-    model = run_model(folder, plan, places, weights)
+    model = run_model(folder, plan, places, weights, state)
     if task is None:
         return engine.predict(model, None, x)
     return trying(task, lambda: engine.predict(model, task, x))
@@ -65,13 +68,26 @@ def _facts_of_sites(folder: Path, plan: Plan) -> ExampleFacts:
 
 
 def generation(
-    folder: Path, plan: Plan, places: Places, weights: Tensors, prompt: Any, **options: Any
-) -> Any:
+    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None, prompt: Any,
+    **options: Any,
+) -> Any:  # fmt: skip
     """As ``Run.generate``. Call it inside ``plan_of_run``. Raises: UserError."""
     task = load_task(plan)
     if not isinstance(task, LanguageTask):
         raise UserError("generate needs a run of language_task. For other tasks, use run.model.")
     if task.material.classes:
         raise UserError("this model is a classifier, and writes no text. Use run.predict.")
-    model = run_model(folder, plan, places, weights)
+    model = _language_model(folder, plan, places, weights, state)
     return trying(task, lambda: generated(model, task.material, prompt, **options))
+
+
+def _language_model(
+    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None
+) -> Any:
+    """Raises: UserError if only the clients have a trained model, and none is chosen."""
+    if state is None and plan.weights is not None and plan.weights.keep:
+        raise UserError(
+            "with weights.keep, each client has its own model, and the shared one lacks what they "
+            "have kept. Choose a client with client=, as run.clients names it."
+        )
+    return run_model(folder, plan, places, weights, state)

@@ -9,7 +9,7 @@ from functools import cached_property
 from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from fluffle.aggregator import verify as checks
 from fluffle.aggregator.ledger.damage import blamed
@@ -22,9 +22,9 @@ from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.base.cores import cores
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins.user_code import as_registered, registered
-from fluffle.results.client_results import with_results
+from fluffle.results.client_results import number_of, with_results
 from fluffle.results.frames import frame, update_rows
-from fluffle.results.model import Places, last_stage, plan_of_run, run_model
+from fluffle.results.model import TRAINED_WITH, Places, last_stage, plan_of_run, run_model
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.encoding import Encoding
 
@@ -78,6 +78,7 @@ class Run:
             self._meta = ledger.meta
         if "experiment" not in self._meta:
             raise UserError(f"{self.folder} does not contain a run yet")
+        self._place = (self.folder.resolve(), self._meta.get("run_id"))
 
     # ---- what it is
 
@@ -195,18 +196,20 @@ class Run:
         with self._plan() as plan:
             return run_model(self.folder, plan, self._places, tensors)
 
-    def predict(self, table: Any, version: int | str = "last") -> Any:
+    def predict(
+        self, table: Any, version: int | str = "last", *, client: int | str | None = None
+    ) -> Any:
         """Returns the model's outputs for each row of a data frame or of a table's file. The table
         is encoded as the training data were, and then goes through the task's ``preprocess``.
 
         An ArrayTask needs the method ``predict(weights, x)``. The classifier of a ``language_task``
-        also takes a list of texts. Raises: UserError.
+        also takes a list of texts. client: as in ``export``. Raises: UserError.
         """
         from fluffle.results.prediction import predictions
 
         tensors = self.weights(version)
         with self._plan() as plan:
-            return predictions(self.folder, plan, self._places, tensors, table)
+            return predictions(self.folder, plan, self._places, tensors, table, self._state(client))
 
     def export(
         self,
@@ -219,13 +222,13 @@ class Run:
         """Write a model or the metrics, as ``fluffle export`` does; returns the path.
 
         format: "keras", "saved_model", "safetensors", "peft", "npz", "csv" or "jsonl". client: the
-        client whose own model is written. Raises: UserError.
+        name or number of the client whose own model is written. Raises: UserError.
         """
         from fluffle.results.export import export
 
         whose = None if client is None else str(client)
         path = None if out is None else Path(out)
-        with as_python_warnings(), as_registered(_TASKS.get(self)):
+        with as_python_warnings(), as_registered(self._task):
             return export(self.folder, format, str(version), path, whose, self._places)
 
     def generate(
@@ -235,6 +238,7 @@ class Run:
         *,
         max_new_tokens: int = 100,
         as_question: bool | None = None,
+        client: int | str | None = None,
         **options: Any,
     ) -> Any:
         """Returns the text with which the model of a ``language_task`` answers or continues.
@@ -242,7 +246,9 @@ class Run:
         prompt: a text or a chat's messages. For a list of these, the result is a list, and the
             model is loaded only once.
         as_question: whether a text is answered, and not continued. Default: as in the training.
+        client: the name or number of the client whose own model answers, as with ``weights.keep``.
         options: for ``generate`` of Transformers. Without ``do_sample=True``, it does not sample.
+            With ``num_return_sequences`` above 1, each prompt gets a list of texts.
         Raises: UserError.
         """
         from fluffle.results.prediction import generation
@@ -250,11 +256,28 @@ class Run:
         tensors = self.weights(version)
         options |= {"max_new_tokens": max_new_tokens, "as_question": as_question}
         with self._plan() as plan:
-            return generation(self.folder, plan, self._places, tensors, prompt, **options)
+            state = self._state(client)
+            return generation(self.folder, plan, self._places, tensors, state, prompt, **options)
+
+    def _state(self, client: int | str | None) -> Tensors | None:
+        from fluffle.results.export import state_of
+
+        if client is None:
+            return None
+        with opened(self.folder) as ledger:
+            return state_of(ledger, number_of(ledger, str(client)))
 
     @property
     def _places(self) -> Places:
         return Places(self.code, self._data, self._accept_changes)
+
+    @property
+    def _task(self) -> type | None:
+        """The task that was passed in Python for this run, to this object or to another."""
+        if self._accept_changes:
+            return None
+        same = [task for run, task in _TASKS.items() if run._place == self._place]
+        return _TASKS.get(self, same[-1] if same else None)
 
     @contextmanager
     def _plan(self) -> Iterator[Plan]:
@@ -263,7 +286,7 @@ class Run:
         configure(cores())
         with (
             as_python_warnings(),
-            as_registered(_TASKS.get(self)),
+            as_registered(self._task),
             plan_of_run(self.folder, self._places) as plan,
         ):
             yield plan
@@ -354,3 +377,4 @@ def keep_task(run: Run, name: str) -> None:
     task = registered(name, "task")
     if task is not None and not (run.folder / ARCHITECTURE).exists():
         _TASKS[run] = task
+        TRAINED_WITH[run.folder.resolve()] = ref(task)

@@ -230,6 +230,7 @@ def described(run: RunContext) -> RunContext:
     task = load_task(plan)
     if type(task) not in TASKS.values():
         description = trying(task, lambda: describe_data(task, run.description))
+        description = description.model_copy(update={"base": trying(task, task._fluffle_base)})
         architecture = engine_for(plan).architecture(plan)
         run = replace(run, description=description, architecture=architecture)
     if is_custom(plan.task.name):

@@ -167,9 +167,12 @@ def _simulated(
     resumption = resumption_of(run)
     run = resumption.run
     if not takes_time(run.experiment):
-        _log.warning(
-            "Nothing takes time in this experiment, so all virtual times will be 0. Describe "
-            "devices, for example with --set devices.preset=phones, or use --clock real."
+        # A first run has no devices yet, and nothing is wrong with it.
+        expects_time = run.experiment.devices is not None or run.experiment.experiment.max_minutes
+        _log.log(
+            logging.WARNING if expects_time else logging.INFO,
+            "Nothing takes time in this experiment, so all virtual times will be 0. For slow "
+            "clients, add --set devices.preset=phones (in Python: devices={'preset': 'phones'}).",
         )
     configure(placement.slots, run.experiment.training.engine)
     if (elsewhere := placement.elsewhere(run)) is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import pickle
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -477,10 +478,24 @@ def test_each_run_keeps_its_own_model(tmp_path: Path) -> None:
         assert right.float().mean() == pytest.approx(one.accuracy)
         assert one.accuracy > 0.8
     assert pickle.loads(pickle.dumps(runs[0])).id == runs[0].id
+    assert torch.equal(fl.load(tmp_path / "first").model(TEST[0]), runs[0].model(TEST[0]))
+    del runs[0]
+    gc.collect()
     with pytest.warns(UserWarning, match="The task was defined again"):
         _ = fl.load(tmp_path / "first").model
     with pytest.raises(fl.UserError, match=r"accept.changes"):
         run(-1.0, "first")
+
+
+def test_a_later_task_with_the_same_text_is_not_used_silently(tmp_path: Path) -> None:
+    def task(scale: float) -> Any:
+        return fl.torch_task(lambda: flat(4, Scaled(scale)), DATA, TEST)
+
+    fl.run(task=task(1.0), clients=2, versions=1, out=tmp_path, **QUICK)
+    fl.one_turn(task=task(-1.0), clients=2)
+    gc.collect()
+    with pytest.warns(UserWarning, match="The task was defined again"):
+        _ = fl.load(tmp_path).model
 
 
 def test_a_prediction_changes_no_task_but_a_text_in_its_loss_does(tmp_path: Path) -> None:

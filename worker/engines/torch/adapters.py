@@ -21,6 +21,10 @@ from fluffle.worker.engines.model_files import ADAPTER_CLASSES, ADAPTER_CONFIG, 
 _SETTINGS = (
     *("peft_type", "r", "rank_pattern", "lora_alpha", "alpha_pattern", "use_rslora", "use_dora"),
 )
+#: How the values of ``init_lora_weights`` begin that change the base, too.
+_CHANGING_BASE = ("pissa", "olora", "corda", "astra", "loftq", "lora_ga")
+#: PEFT repeats these changes when it loads the adapter. The others depend on chance or on data.
+_REPEATED = ("pissa", "olora", "loftq")
 
 State = dict[str, torch.Tensor]
 
@@ -28,6 +32,24 @@ State = dict[str, torch.Tensor]
 def is_adapted(model: nn.Module) -> bool:
     """Returns whether this is a ``PeftModel``. Does not import PEFT."""
     return "peft" in sys.modules and isinstance(model, sys.modules["peft"].PeftModel)
+
+
+def _change_of_base(init: object) -> str | None:
+    name = str(init).lower()
+    return name if name.startswith(_CHANGING_BASE) else None
+
+
+def warning_of_base(model: Any) -> str | None:
+    """Returns a line if the adapter's files will not give the trained model."""
+    for config in model.peft_config.values() if is_adapted(model) else ():
+        change = _change_of_base(getattr(config, "init_lora_weights", None))
+        if change is not None and change not in _REPEATED:
+            return (
+                f"init_lora_weights={change!r} changes the base in a way that PEFT cannot repeat, "
+                "so the adapter alone will not give the trained model. Choose 'pissa' or 'olora', "
+                "or save run.model.merge_and_unload() after the run."
+            )
+    return None
 
 
 def replaced_keys(model: nn.Module) -> list[str]:
@@ -174,7 +196,9 @@ def _check_classes(ours: list[str], file: Path) -> None:
 
 def _check_settings(config: Any, file: Path) -> None:
     theirs = _read(file, dict)
-    for key in _SETTINGS:
+    inits = theirs.get("init_lora_weights"), getattr(config, "init_lora_weights", None)
+    has_other_base = _change_of_base(inits[0]) != _change_of_base(inits[1])
+    for key in (*_SETTINGS, "init_lora_weights") if has_other_base else _SETTINGS:
         ours = getattr(config, key, None)
         if key in theirs and (theirs[key] or None) != (ours or None):
             what = "the rank r" if key == "r" else key

@@ -23,6 +23,7 @@ from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import is_structured, leaves, named_leaves
+from fluffle.worker.engines.torch.adapters import warning_of_base
 from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.earlier_form import warnings_of
 from fluffle.worker.engines.torch.findings import trial_indices
@@ -89,7 +90,7 @@ def _try_out(plan: Plan, parts: Sequence[str], experiment: Experiment | None) ->
         doubt_without_model(task, has_test, has_inputs, trainer.objective.takes_classes)
         tell_of_label(task)
         tell_of_way(task, trainer.model, ways)
-        for line in warnings_of(task):
+        for line in filter(None, [*warnings_of(task), warning_of_base(trainer.model)]):
             log.warning("%s", line)
     repeats = _warn_of_own_generator(trainer) if warns else False
     _try_again(trainer, warns=repeats)

@@ -14,7 +14,7 @@ from torch import nn
 from fluffle.base.errors import describe
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tensors import Array, dtype_name, is_float, misfit, spec
-from fluffle.worker.engines.model_files import ADAPTER, TRAINED
+from fluffle.worker.engines.model_files import ADAPTER, BEST, TRAINED
 from fluffle.worker.engines.torch import adapters
 from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
 from fluffle.worker.tasks.named_arrays import as_tensor, copied_arrays, own_array
@@ -29,6 +29,15 @@ _log = logging.getLogger(__name__)
 _OTHERS = f"{TRAINED}.safetensors"
 #: The keys under which training scripts usually keep the ``state_dict`` in a checkpoint.
 _IN_CHECKPOINT = ("state_dict", "model_state_dict", "model")
+#: How the refusal of a weight that is not sent ends.
+_OF_STATE_DICT = (
+    "with model(), where it has other values. Load the weights in model(), or remove this key "
+    "from the file."
+)
+_OF_ADAPTER = (
+    "anew, with other values than the adapter has. Instead of initial and lora=, give the task "
+    "the model PeftModel.from_pretrained(base, ADAPTER, is_trainable=True)."
+)
 
 
 def model_with(plan: Plan, sent: Tensors, state: Tensors | None) -> nn.Module:
@@ -54,7 +63,7 @@ def save_trained(
     model, weights = trying(load_task(plan), lambda: _loaded(plan, sent, state))
     if adapters.is_adapted(model):
         path = folder / f"{prefix}{ADAPTER}"
-        _write_adapter(model, weights, path)
+        _write_adapter(model, weights, path, state)
     else:
         path = folder / f"{prefix}{TRAINED}.safetensors"
         save(_trained(model, weights), path)
@@ -69,7 +78,7 @@ def save_adapter(plan: Plan, sent: Tensors, state: Tensors | None, path: Path) -
             f"--format peft: the run's model is a {type(model).__name__}, and no PeftModel. Use "
             "--format safetensors."
         )
-    _write_adapter(model, weights, path)
+    _write_adapter(model, weights, path, state)
 
 
 def _trained(model: nn.Module, weights: Weights) -> dict[str, torch.Tensor]:
@@ -84,9 +93,15 @@ def _trained(model: nn.Module, weights: Weights) -> dict[str, torch.Tensor]:
     return {key: one for key, one in model.state_dict().items() if weights.names.get(key) in names}
 
 
-def _write_adapter(model: nn.Module, weights: Weights, folder: Path) -> None:
+def _write_adapter(model: nn.Module, weights: Weights, folder: Path, state: Tensors | None) -> None:
     adapters.write(model, folder)
     saved = adapters.adapter_keys(model)
+    kept = [key for key in sorted(saved) if weights.groups.get(weights.names[key]) == "keep"]
+    if kept and state is None and folder.name != f"{BEST}{ADAPTER}":
+        _log.warning(
+            f"The clients keep {kept[0]}, so it is untrained in {folder}. For a client's own "
+            "adapter, export with --client (in Python: client=)."
+        )
     others = {key: one for key, one in _trained(model, weights).items() if key not in saved}
     file = folder / _OTHERS
     file.unlink(missing_ok=True)
@@ -142,17 +157,20 @@ def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
         state, said = adapters.as_state_dict(model, given, file)
         if file is not None and is_folder and file.with_name(_OTHERS).exists():
             state |= _read(file.with_name(_OTHERS))
-        found = _fitting(plan, weights, copied_arrays(state, "the adapter"), is_whole=False)
+        found = _fitting(plan, weights, copied_arrays(state, "the adapter"), False, _OF_ADAPTER)
         return InitialWeights(found.tensors, [*said, *found.said])
     if is_folder:
         raise UserError(
             f"{source} is an adapter, but the task's model is no PeftModel. Give the task the "
             "same LoRA, or merge the adapter into the model."
         )
-    return _fitting(plan, weights, theirs, is_whole=file is None or not file.stem.endswith(TRAINED))
+    is_whole = file is None or not file.stem.endswith(TRAINED)
+    return _fitting(plan, weights, theirs, is_whole, _OF_STATE_DICT)
 
 
-def _fitting(plan: Plan, weights: Weights, theirs: Tensors, is_whole: bool) -> InitialWeights:
+def _fitting(
+    plan: Plan, weights: Weights, theirs: Tensors, is_whole: bool, remedy: str
+) -> InitialWeights:
     """is_whole: whether ``theirs`` should have the frozen weights and the buffers, too."""
     whole = dict(weights.first)
     taken = set()
@@ -170,10 +188,7 @@ def _fitting(plan: Plan, weights: Weights, theirs: Tensors, is_whole: bool) -> I
             whole[name] = array
         elif not np.array_equal(array, whole[name]):
             kind = "frozen" if weights.groups[name] == "freeze" else "kept by the clients"
-            raise UserError(
-                f"{key} is {kind}, so every worker builds it with model(), where it "
-                "has other values. Load the weights in model(), or remove this key from the file."
-            )
+            raise UserError(f"{key} is {kind}, so every worker builds it {remedy}")
     said = [reason for name, reason in reasons.items() if name not in taken]
     if not any(name.startswith("trainable/") for name in taken):
         first = next(iter(theirs), "nothing")
