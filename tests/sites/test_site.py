@@ -145,7 +145,7 @@ def test_an_invitation_has_all_that_a_site_needs_and_is_for_it_alone(tmp_path: P
     assert "has a new password" in again
     assert Invitation.read(out).password not in {found.password, ""}
     # And no folder is written over
-    with pytest.raises(UserError, match="is not empty"):
+    with pytest.raises(UserError, match="already has the site lab-1, so nothing was changed"):
         CliRunner().invoke(
             app, ["site", "init", str(out), str(tmp_path / "site")], catch_exceptions=False
         )

@@ -178,10 +178,11 @@ class ResidentService(Service):
                     has_news = False
                     if arrived is None and self._unanswered is not None:
                         self._take_part(self._unanswered, 0)
-                if arrived is not None and self._on_model_arrived(*arrived):
-                    return
+                # Letters come first, because one may propose the study of this model.
                 while not self._shutdown.told.is_set() and (letter := self._port.receive_letter()):
                     self._on_letter(letter)
+                if arrived is not None and self._on_model_arrived(*arrived):
+                    return
         finally:
             self._leave()
 

@@ -212,8 +212,8 @@ def _no_study(plan: Plan, run: RunTask) -> str:
     if not run.sha256:
         return f"the site trains only approved studies, but the run names no hash of {task}"
     return (
-        f"the site has no study {run.experiment} with these files of {task}. The organiser must "
-        "propose it: fluffle study propose"
+        f"the site has no study {run.experiment} with these files of {task} yet. If no proposal "
+        "is on its way, the organiser must send one: fluffle study propose"
     )
 
 

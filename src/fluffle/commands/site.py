@@ -122,8 +122,8 @@ def invite(
         return
     way = "" if certificate else " over a secure channel"
     typer.echo(
-        f"Send {file} to {name}{way}. Add {name} to participation.residents, and start the "
-        "aggregator again.",
+        f"Send {file} to {name}{way}. If participation.residents does not name {name} yet, add "
+        "it, and start the aggregator again.",
         err=True,
     )
 
@@ -158,15 +158,18 @@ def init(
     _say_what_leaves(folder)
     if invited.certificate:
         _ask(site)
-    allow = f"and write into {folder / POLICY} what may leave the site."
     if data:  # these paths exist in the container, not on this machine
         typer.echo(
-            f"{site.name}: copy the task's file into {folder}, write its name into {SITE}, {allow}"
+            f"{site.name}: write into {folder / POLICY} what may leave the site. Studies need "
+            f"nothing more. If you have a task's file, copy it into {folder}, and write its name "
+            f"into {SITE}."
         )
     else:
         typer.echo(
-            f"{site.name}: write the paths of the task and of the data into {folder / SITE}, "
-            f"{allow} Then run fluffle site check {folder}"
+            f"{site.name}: write into {folder / POLICY} what may leave the site. Then:\n"
+            f"  to receive studies, run fluffle site join {folder}\n"
+            f"  or, if you have a task's file, write its path and that of the data into "
+            f"{folder / SITE}, and run fluffle site check {folder}"
         )
     if service:
         typer.echo(WRITERS[service](site))
@@ -284,6 +287,11 @@ def check(
     approved = None
     if study:
         site, approved = site_studies.with_study(site, study, federation)
+    elif not site.task and site_studies.has_studies(site):
+        raise UserError(
+            f"To check an approved study, add --study HASH; fluffle site studies {folder} lists "
+            f"the hashes. To check a task's file instead, name it in {folder / SITE}."
+        )
     policy = SitePolicy.read(folder / POLICY)
     sha256 = site.task_sha256()
     typer.echo(f"task file: SHA-256 {sha256}")

@@ -142,6 +142,11 @@ def with_study(site: SiteFolder, study: str, federation: str) -> tuple[SiteFolde
     return replace(site, task=task, data=data), kept
 
 
+def has_studies(site: SiteFolder) -> bool:
+    """Returns whether a study was proposed to the site. Raises: UserError."""
+    return bool(_all(site, ""))
+
+
 class _Found(NamedTuple):
     federation: str
     stored: Studies

@@ -155,11 +155,15 @@ class SiteFolder:
     def add(self, invitation: Invitation) -> None:
         """Accept an invitation to a further federation. Raises: UserError."""
         federation = Topology(invitation.federation).federation
-        is_same_user = (invitation.name, invitation.broker) == (self.name, self.broker)
-        if not is_same_user or federation in self.federations:
+        if (invitation.name, invitation.broker) != (self.name, self.broker):
+            other = f"the site {self.name}" if invitation.name != self.name else "another broker"
             raise UserError(
-                f"{self.folder} is not empty, and the invitation is not to a further federation of "
-                "its site and broker. Choose a new folder for the site."
+                f"{self.folder} is not empty: it is for {other}. Choose a new folder for the site."
+            )
+        if federation in self.federations:
+            raise UserError(
+                f"{self.folder} already has the site {self.name}, so nothing was changed. To "
+                f"connect it, run fluffle site join {self.folder}"
             )
         if len(self.federations) >= MAX_FEDERATIONS:
             raise UserError(

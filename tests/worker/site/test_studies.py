@@ -128,6 +128,7 @@ def test_no_code_runs_before_the_approval(tasks: TaskChoice) -> None:
 def test_a_site_can_try_a_study_once_it_is_approved(tasks: TaskChoice) -> None:
     study = proposed()
     np.save("data/rows.npy", np.ones((7, 3)))
+    assert refusal("site", "check", "site").startswith("To check an approved study, add --study")
     assert "only after an approval" in refusal("site", "check", "site", "--study", study.sha256)
     approve(study)
     assert "examples 7" in says("site", "check", "site", "--study", study.sha256)
@@ -224,6 +225,44 @@ def test_a_decision_also_holds_against_the_sites_own_copy(tasks: TaskChoice) -> 
     says("site", "withdraw", "site", study.sha256)
     with pytest.raises(OtherTask, match="the site has withdrawn the study first"):
         tasks.choose(run_of(study))
+
+
+class Inbox(Outbox):
+    """A letterbox in which one letter waits."""
+
+    def __init__(self, letter: Proposal) -> None:
+        self.waiting = [Envelope(letter.body(), letter.kind, letter.headers())]
+
+    def receive(self) -> Envelope | None:
+        return self.waiting.pop() if self.waiting else None
+
+
+def test_a_site_that_joins_late_reads_the_proposal_before_it_refuses(
+    tasks: TaskChoice, caplog: pytest.LogCaptureFixture
+) -> None:
+    # Given a proposal and a model that both wait for the site
+    Path("centre/means.py").write_text(TASK)
+    study = study_of(experiment(), Path("centre"), "To find means.")
+    broker = EmbeddedBroker()
+    leader = broker.aggregator()
+    leader.lead(1)
+    run = RunStamp(run_id="run", run_started=1, epoch=1)
+    tensors = {"trainable/mean": np.zeros(3, np.float32)}
+    model = GlobalModel(run=run, version=0, plan=run_of(study), tensors=tensors)
+    leader.publish_model(Envelope.of(model))
+    letters = Inbox(Proposal(study=study, sites=("lab-1",), sent_at=1.0))
+    gate = Gate(broker.worker("lab-1", 0), SitePolicy(), letterbox=letters)
+    service = ResidentService(gate, "lab-1", stay=True, studies=Studies(Path("site")))
+    # When the site starts
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(service.run)
+        try:
+            wait_until(lambda: "waits for the site's decision" in caplog.text)
+        finally:
+            service.stop()
+        running.result()
+    # Then it has never missed the study
+    assert "has no study" not in caplog.text
 
 
 @pytest.mark.parametrize("withdraws", [True, False])
