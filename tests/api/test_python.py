@@ -427,6 +427,7 @@ def test_the_model_of_a_run_is_built_with_the_data_of_this_run(tmp_path: Path) -
         ({"quorum": "three"}, "aggregation.quorum = 'three'"),
         ({"task": object()}, "cannot have the value"),
         ({"mu": 0.1, "strategy": "fedavg"}, "unknown key mu"),
+        ({"strategy": "own.py:Own", "power": 2}, "is aggregation.parameters.power"),
     ],
 )
 def test_a_setting_that_cannot_be_is_one_line(settings: dict[str, Any], said: str) -> None:

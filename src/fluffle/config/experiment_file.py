@@ -143,6 +143,9 @@ def full_name(key: str, document: Mapping[str, Any]) -> str:
              for k in _known_in(table, document)}  # fmt: skip
     close = _meant(key, known)
     meant = f"; did you mean {known[close]}?" if close else ""
+    if "parameters" in _known_in("aggregation", document):  # the user's own strategy
+        way = f"A parameter of your strategy is aggregation.parameters.{key}"
+        meant = f"{meant or '.'} {way}"
     raise UserError(f"unknown key {key}{meant}")
 
 

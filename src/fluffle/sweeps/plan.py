@@ -23,6 +23,7 @@ from fluffle.base.durable import replace_file
 from fluffle.base.names import short_hash
 from fluffle.config.experiment_file import full_name
 from fluffle.config.sources import ExperimentSource, Source, _plain, document_of, resolve
+from fluffle.plugins.user_code import is_custom
 from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.stored import BEGUN, began_earlier
@@ -216,6 +217,10 @@ def is_sweep(folder: Path) -> bool:
 
 def by_full_name(grid: Iterable[tuple[str, T]], document: Mapping[str, Any]) -> dict[str, T]:
     """Returns the values by full key, TABLE.KEY. Raises: UserError if a key occurs twice."""
+    grid = list(grid)
+    for key, value in grid:
+        if key.removeprefix("aggregation.") == "strategy" and is_custom(str(value)):
+            document = {"aggregation": {"strategy": str(value)}}  # for the hint at its parameters
     found: dict[str, T] = {}
     for key, values in grid:
         # The grid may also set a whole table, such as [[update]], which has no key of its own.
