@@ -11,6 +11,8 @@ from fluffle.aggregator.ledger.facts.imbalance import Imbalance
 #: A summary gives the reasons of so many failed clients, and the names of so many others.
 _EXPLAINED_CLIENTS = 3
 _NAMED_CLIENTS = 20
+#: Shown instead of the stored reason, which reads as if the update had been rejected as late.
+_UNUSED = "unused: the run ended before the update's buffer closed"
 
 
 def participation_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -48,7 +50,8 @@ def _absent_client_rows(absent: Sequence[Mapping[str, Any]]) -> list[tuple[str, 
         noun = "client" if group["count"] == 1 else "clients"
         unnamed = group["count"] - len(group["clients"])
         more = f" and {unnamed:,} more" if unnamed else ""
-        lines.append(f"{noun} {', '.join(group['clients'])}{more}: {group['reason']}")
+        reason = _UNUSED if group["reason"] == AT_THE_END[1] else group["reason"]
+        lines.append(f"{noun} {', '.join(group['clients'])}{more}: {reason}")
     return [("" if at else "never counted", line) for at, line in enumerate(lines)]
 
 

@@ -89,6 +89,8 @@ def run_here(
         summary = read_summary(folder, memory.peak_mb)
     del group  # its trainers would keep their models while the files are saved
     if summary["status"] == "finished":
+        if service.coordinator is None and shared is None:
+            _log.info(f"The run in {folder} had already finished, so nothing was trained.")
         if virtual is not None:
             settle(folder)
         if shared is None and _saves_models(run, placement):

@@ -325,8 +325,10 @@ function show() {
   at('rejected-section').hidden = !whole || !(run.rejected.length || run.failed.length);
   at('name').textContent = run.label;
   document.title = !whole && !run.live ? run.label : `${run.status === 'running' ? `${Math.max(0, run.version)}/${run.of_versions}` : run.status} · ${run.label}`;
-  at('status').textContent = run.status;
-  at('status').className = `badge ${KINDS[run.status] ?? 'warn'}`;
+  // A killed aggregator cannot record that it no longer runs.
+  const status = run.status === 'running' && run.live && !beats(run) ? 'silent' : run.status;
+  at('status').textContent = status;
+  at('status').className = `badge ${KINDS[status] ?? 'warn'}`;
   const said = [run.live?.waits, run.broker?.why, ...run.broker?.unseen ?? []].filter(Boolean);
   at('trouble').hidden = !said.length;
   at('trouble').textContent = said.join('; ');

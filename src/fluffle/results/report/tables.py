@@ -40,6 +40,7 @@ def facts(runs: list[RunData]) -> dict[str, list[str]]:
         "task": _same(
             lambda run: f"{run.experiment.task.name}, {run.experiment.everybody:,} clients"
         ),
+        **({"seeds": _seeds} if are_groups(series) else {}),
         "status": _statuses,
         **({"measured on": _same(lambda run: run.measured_on)} if is_marked else {}),
         "test accuracy at the end": _last("accuracy", _percents),
@@ -71,13 +72,15 @@ def facts(runs: list[RunData]) -> dict[str, list[str]]:
 
 
 def settings(runs: list[RunData]) -> dict[str, list[str]]:
-    """Returns the settings that differ between the series, and their seeds; nothing for one run."""
+    """Returns the settings and the seeds that differ between the series; nothing for one run."""
     if len(runs) < 2:
         return {}
     series = series_of(runs)
     rows = differing([one.first for one in series])
     rows.pop("experiment.seed", None)
-    return rows | {"seed": [_seeds(one) for one in series]}
+    if len({tuple(one.seeds) for one in series}) > 1:
+        rows["seed"] = [_seeds(one) for one in series]
+    return rows
 
 
 def to_target(runs: list[RunData]) -> list[Row]:
