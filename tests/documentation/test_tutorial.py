@@ -35,6 +35,7 @@ def test_the_script_of_the_readme_learns_digits(tmp_path: Path) -> None:
     command = [sys.executable, "first.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+    assert "used TensorFlow before" not in done.stderr
     assert float(done.stdout.split()[-1]) > 0.85
 
 

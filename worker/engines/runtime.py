@@ -55,9 +55,9 @@ def configure(slots: int, engine: str | None = None) -> None:
     ``~/.keras/keras.json`` have no effect, so that one plan yields the same model everywhere. A
     task that needs another dtype must set it itself.
 
-    In a notebook, for example, TensorFlow may already be in use with other settings. TensorFlow
-    then keeps the other settings, and a warning is logged, because the last digits of results may
-    differ between machines.
+    If a script has built its model first, TensorFlow is already in use and keeps its settings. The
+    last digits of results may then differ between machines. This is the usual order in a script,
+    so only the debug log says it.
 
     Raises: UserError if Keras is in use with another backend.
     """
@@ -107,10 +107,11 @@ def _set_up(slots: int) -> None:
                 tf.config.experimental.set_memory_growth(gpu, True)
         except RuntimeError:  # TensorFlow already runs, and rejects settings
             if tf.config.threading.get_intra_op_parallelism_threads() != 1:
-                _log.warning(
+                _log.debug(
                     "Other code in this process used TensorFlow before the run, with several "
                     "threads for each operation. Several threads may change the last digits of the "
-                    "results. To avoid this difference, start the run before the other code."
+                    "results. To avoid this, call tf.config.threading."
+                    "set_intra_op_parallelism_threads(1) before you build a model."
                 )
         tf.zeros([])
         if onednn.imported_with():

@@ -38,6 +38,7 @@ def test_tensorflow_that_was_in_use_before_goes_on_as_it_is(threads: str, said: 
     # Given code that has used TensorFlow with its own number of threads, as notebooks do
     done = run(
         "import logging, sys; logging.basicConfig(stream=sys.stdout)\n"
+        "logging.getLogger('fluffle').setLevel('DEBUG')\n"
         "import tensorflow as tf\n"
         f"tf.config.threading.set_intra_op_parallelism_threads({threads}); tf.constant(1) + 1\n"
         "from fluffle.worker.engines.runtime import configure; configure(1); configure(2)"
