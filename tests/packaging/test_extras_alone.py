@@ -49,6 +49,12 @@ data = x, (x[:, 0] > 0).astype(int)
 run = fl.run(task=fl.torch_task(torch.nn.Linear(4, 2), data, data), clients=4, versions=3)
 assert (run.folder / "model.safetensors").exists()
 """,
+    "language": """
+rows = [{"prompt": f"Who is number {number}?", "answer": "Hazel"} for number in range(12)]
+task = fl.language_task("distilbert/distilgpt2", rows, lora=2)
+run = fl.run(task=task, clients=2, versions=1, clock="virtual")
+assert (run.folder / "adapter").is_dir() and isinstance(run.generate("Who?", max_new_tokens=2), str)
+""",
     "report": "train(); fluffle('report', 'out'); assert list(Path('out').rglob('*.html'))",
     "cluster": """
 from distributed import LocalCluster
@@ -137,6 +143,8 @@ with traced("aggregator", "alone") as tracing:  # fluffle run has no traces
 assert received
 """,
 }
+#: These download 3 GB, so they are tried only with the newest versions.
+WITH_CUDA = {"gpu", "language", "torch"}
 #: make lint, make docs and make fuzz use these.
 FOR_DEVELOPERS = {"dev", "docs", "fuzz"}
 
@@ -158,7 +166,7 @@ def use_alone(wheel: Path, tmp_path: Path) -> Callable[..., None]:
     return use
 
 
-@pytest.mark.parametrize("extra", sorted(USES.keys() - {"gpu", "torch"}))  # CUDA has 3 GB
+@pytest.mark.parametrize("extra", sorted(USES.keys() - WITH_CUDA))
 def test_with_the_locked_versions(use_alone: Callable[..., None], extra: str) -> None:
     use_alone(extra, "--constraint", ROOT / "requirements" / "extras.txt")
 
