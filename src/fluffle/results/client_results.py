@@ -10,7 +10,7 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -18,6 +18,7 @@ from fluffle.aggregator.ledger.view import opened
 from fluffle.base.durable import replace_file
 from fluffle.base.rows import Row
 from fluffle.results.baselines import baselines_of
+from fluffle.results.clients_file import CLIENTS, stored_rows
 from fluffle.schemas import Plan, Tensors, UserError
 
 if TYPE_CHECKING:
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-CLIENTS = "clients.json"
 #: The beginning of the names of the global model's results.
 TEST = "test_"
 
@@ -68,25 +68,12 @@ def save_client_results(folder: Path, code: Path | None, unasked: bool) -> None:
 
 def has_results_by_client(folder: Path) -> bool:
     """Returns whether the run has measured its model for simulated clients. Raises: UserError."""
-    return any(f"{TEST}version" in row for row in _stored(folder / CLIENTS).values())
-
-
-def number_of(ledger: LedgerReader, client: str) -> str:
-    """Returns the number of the client with this name. Numbers and other texts stay."""
-    stored = _stored(ledger.folder / CLIENTS)
-    named = next((number for number, row in stored.items() if row.get("name") == client), client)
-    if client not in stored:
-        return named
-    if named != client:
-        _log.warning(
-            f"{client} is read as a client's number. The client named {client} is number {named}."
-        )
-    return client
+    return any(f"{TEST}version" in row for row in stored_rows(folder).values())
 
 
 def with_results(ledger: LedgerReader, rows: Sequence[Row]) -> list[Row]:
     """Returns the rows of ``client_rows`` with each client's name, test results and baselines."""
-    known = _stored(ledger.folder / CLIENTS)
+    known = stored_rows(ledger.folder)
     for site in sites(ledger):
         if site.evaluated_version is not None:
             metrics = site.metrics | ({"examples": site.held_out} if site.held_out else {})
@@ -115,13 +102,3 @@ def measure_clients(
 
 def _columns(metrics: Mapping[str, float], version: int) -> Row:
     return {TEST + name: value for name, value in metrics.items()} | {f"{TEST}version": version}
-
-
-def _stored(path: Path) -> dict[str, Row]:
-    try:
-        rows: Any = json.loads(path.read_text(encoding="utf-8"))
-        return {client: dict(row) for client, row in rows.items()}
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, TypeError, AttributeError):
-        raise UserError(f"{path} is damaged. Remove the file.") from None

@@ -27,7 +27,7 @@ from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.outputs import may_replace, trying_to
 from fluffle.base.rows import as_csv
 from fluffle.base.sizes import human_bytes
-from fluffle.results.client_results import number_of
+from fluffle.results.clients_file import number_of
 from fluffle.results.model import (
     Places,
     encoding_of_run,

@@ -22,7 +22,8 @@ from fluffle.aggregator.ledger.view import Facts, facts, opened
 from fluffle.base.cores import cores
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins.user_code import as_registered, registered
-from fluffle.results.client_results import number_of, with_results
+from fluffle.results.client_results import with_results
+from fluffle.results.clients_file import number_of
 from fluffle.results.frames import frame, update_rows
 from fluffle.results.model import TRAINED_WITH, Places, last_stage, plan_of_run, run_model
 from fluffle.schemas import Experiment, Plan, Tensors, UserError

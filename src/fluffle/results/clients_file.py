@@ -1,0 +1,41 @@
+"""Reads a run's ``clients.json``, which has the clients' names and results."""
+
+from __future__ import annotations
+
+import json
+import logging
+from pathlib import Path
+from typing import Any
+
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.base.rows import Row
+from fluffle.schemas import UserError
+
+_log = logging.getLogger(__name__)
+
+CLIENTS = "clients.json"
+
+
+def stored_rows(folder: Path) -> dict[str, Row]:
+    """Returns the rows by the clients' numbers. Raises: UserError."""
+    path = folder / CLIENTS
+    try:
+        rows: Any = json.loads(path.read_text(encoding="utf-8"))
+        return {client: dict(row) for client, row in rows.items()}
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError, AttributeError):
+        raise UserError(f"{path} is damaged. Remove the file.") from None
+
+
+def number_of(ledger: LedgerReader, client: str) -> str:
+    """Returns the number of the client with this name. Numbers and other texts stay."""
+    stored = stored_rows(ledger.folder)
+    named = next((number for number, row in stored.items() if row.get("name") == client), client)
+    if client not in stored:
+        return named
+    if named != client:
+        _log.warning(
+            f"{client} is read as a client's number. The client named {client} is number {named}."
+        )
+    return client
