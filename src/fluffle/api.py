@@ -106,7 +106,7 @@ def run(
             "To begin with a model in memory, save it with model.save('model.keras'), and pass "
             "initial='model.keras'. For PyTorch, pass initial=model.state_dict()."
         )
-    trackers = _usable(trackers)
+    trackers = _usable([*trackers])
     name = resolved.experiment.experiment.name
     with (
         run_folder(Path(out) if out else None, name) as folder,
