@@ -13,7 +13,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,16 +37,43 @@ if TYPE_CHECKING:
 #: A function of the model's outputs and the targets. Returns the mean over the batch.
 Measure = Callable[[Any, Any], Tensor]
 Precision = Literal["bfloat16", "float16"]
+Outputs = Literal["classes", "tokens", "next_tokens", "logit", "probability"]
+BatchWeight = Callable[[Any], Any] | Literal["examples", "sum"]
+Collate = Callable[[list[Any]], Any]
 
 
 @dataclass(frozen=True)
 class Loading:
-    """What a task says about its items, batches and files. ``TorchTask`` explains the fields."""
+    """What a task says about its batches, outputs and files. ``torch_task`` explains the fields."""
 
     label: Place | None = None
     sampler: Any = None
     drop_last: bool = False
+    test_collate: Collate | None = None
+    batch_weight: BatchWeight | None = None
+    outputs: Outputs | None = None
+    ignore_index: int | None = None
     save: str = "all"
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.label, int | str | None):
+            raise UserError(
+                "label must be a position in an item, such as 1, or the name of a key or an "
+                "attribute"
+            )
+        if not (self.test_collate is None or callable(self.test_collate)):
+            raise UserError("test_collate must be a function, such as default_collate")
+        if not (callable(self.batch_weight) or self.batch_weight in (None, "examples", "sum")):
+            raise UserError(
+                "batch_weight must be 'examples', 'sum', or a function that gets a batch and "
+                "returns the number by which its loss divides"
+            )
+        if self.outputs not in (None, *get_args(Outputs)):
+            raise UserError(f"outputs = {self.outputs!r} must be one of {get_args(Outputs)}")
+        if not isinstance(self.ignore_index, int | np.integer | None):
+            raise UserError(f"ignore_index = {self.ignore_index!r} must be a whole number")
+        if self.save not in ("all", "trained"):
+            raise UserError(f"save = {self.save!r} must be 'all' or 'trained'")
 
 
 class TorchTask(Task):
@@ -58,7 +85,7 @@ class TorchTask(Task):
     They may also return a dict with one of these for each client, for ``partition.kind =
     "natural"``.
 
-    ``label``, ``sampler`` and ``drop_last`` of ``torch_task`` are arguments of the class:
+    The arguments of ``torch_task`` from ``label`` on are arguments of the class:
     ``class Scans(TorchTask, label="mask")``. So is ``save``, the default of ``training.save``.
     """
 
@@ -78,13 +105,6 @@ class TorchTask(Task):
         """These are no attributes, because a task may use names such as ``label`` for itself."""
         own = {name: arguments.pop(name) for name in vars(Loading()) if name in arguments}
         super().__init_subclass__(**arguments)
-        if not isinstance(own.get("label"), int | str | None):
-            raise UserError(
-                "label must be a position in an item, such as 1, or the name of a key or an "
-                "attribute"
-            )
-        if own.get("save", "all") not in ("all", "trained"):
-            raise UserError(f"save = {own['save']!r} must be 'all' or 'trained'")
         if own:
             cls._fluffle_loading = replace(cls._fluffle_loading, **own)
 
@@ -214,12 +234,16 @@ def torch_task(
     step: Callable[[nn.Module, Any], Any] | None = None,
     augment: Callable[[Any], Any] | None = None,
     preprocess: Callable[[Any], Any] | None = None,
-    collate: Callable[[list[Any]], Any] | None = None,
+    collate: Collate | None = None,
     owners: Sequence[Any] | NDArray[Any] | None = None,
     mixed_precision: Precision | None = None,
     label: int | str | None = None,
     sampler: Any = None,
     drop_last: bool = False,
+    test_collate: Collate | None = None,
+    batch_weight: BatchWeight | None = None,
+    outputs: Outputs | None = None,
+    ignore_index: int | None = None,
 ) -> type[TorchTask]:
     """Makes a task for ``fl.run(task=…)`` from a PyTorch model and its data.
 
@@ -235,6 +259,12 @@ def torch_task(
     sampler: a ``Sampler`` of all training examples, or a function that makes one from ``train``.
         Each client follows the draws of its own examples.
     drop_last: whether an epoch leaves out a last batch that is smaller than the others.
+    test_collate: replaces ``collate`` in evaluations.
+    batch_weight: how much a batch counts, if your code computes the loss: "examples" for a mean
+        over them, "sum", or a function of the batch that returns what the loss divides by.
+    outputs: what the outputs are, if your code computes the loss: scores of "classes" on axis 1,
+        of "tokens" or "next_tokens" on the last axis, or a "logit" or "probability" for each label.
+    ignore_index: the label that the accuracy and the named metrics leave out, such as padding.
     loss, metrics, step, augment, preprocess, collate, mixed_precision: as in ``TorchTask``.
     Raises: UserError for a model of another framework.
     """
@@ -253,7 +283,15 @@ def torch_task(
     def made(self: TorchTask) -> nn.Module:
         return _copy_of(model) if is_module(model) else model()
 
-    loading = {"label": label, "sampler": sampler, "drop_last": drop_last}
+    loading = {
+        "label": label,
+        "sampler": sampler,
+        "drop_last": drop_last,
+        "test_collate": test_collate,
+        "batch_weight": batch_weight,
+        "outputs": outputs,
+        "ignore_index": ignore_index,
+    }
     functions = {
         "loss": loss,
         "step": step,
@@ -263,6 +301,8 @@ def torch_task(
         # The run stores the text of functions as its code.
         "make_model": model if inspect.isfunction(model) else None,
         "make_sampler": sampler if inspect.isfunction(sampler) else None,
+        "make_test_batch": test_collate,
+        "weigh_batch": batch_weight if callable(batch_weight) else None,
     }
     own: dict[str, Any] = {
         # Error messages name the file of this module.
