@@ -15,6 +15,7 @@ counts it, but the queue gets no copy.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -312,10 +313,25 @@ class Leader:
             if device and device != self.presence.trained_on.get(event.worker):
                 record_device(self._ledger.folder, device)
             self.presence.hear(event, device)
-            if event.kind == "training" and event.client is not None:
-                self.coordinator.turns.still_training(event.client, self._clock() + _REPORTED_S)
+            self._hear_of_work(event, envelope.user_id)
             if self._task and event.worker in self._experiment.residents:
                 warn_if_unchecked(event, envelope.headers)
+
+    def _hear_of_work(self, event: Event, sender: str | None) -> None:
+        client = event.worker if event.kind == "left" else event.client
+        if client is None or not self._may_speak_for(client, sender):
+            return
+        if event.kind == "training":
+            self.coordinator.turns.still_training(client, self._clock() + _REPORTED_S)
+        elif event.kind == "left" and client in self._experiment.residents:
+            self.coordinator.turns.still_training(client, -math.inf)
+
+    def _may_speak_for(self, client: str, sender: str | None) -> bool:
+        """As for updates: a site speaks only for itself, and nobody else speaks for a site."""
+        if self._experiment.identity != "broker":
+            return True
+        sites = self._experiment.residents
+        return sender == client if client in sites else sender not in (None, *sites)
 
     def _seen_in(self, message: FromWorker) -> Literal["ledger", "buffer"] | None:
         if not isinstance(message, ClientUpdate):

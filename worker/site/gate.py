@@ -298,6 +298,21 @@ class Gate:
         if known:
             self._port.emit(envelope)
 
+    def report(self, event: Event, is_logged: bool) -> bool:
+        """Send an event that repeats during a training; returns whether it was sent. Any thread may
+        call this method.
+
+        is_logged: whether the audit log has the one line that stands for all repetitions.
+        """
+        # Only the site's own thread reads a changed policy. Until then, nothing leaves.
+        if self._shut() or (self._file is not None and self._file.look() != self._file.content):
+            return False
+        envelope = Envelope.of(event)
+        if not is_logged:
+            self._log("event", envelope, repeats=True)
+        self._port.emit(envelope)
+        return True
+
     @property
     def is_open(self) -> bool:
         """Whether the policy's hours and budgets allow sending an update now."""

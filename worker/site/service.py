@@ -22,59 +22,38 @@ keeps (personal layers, the optimizer's state) never leaves the site, and surviv
 
 from __future__ import annotations
 
-import hmac
 import logging
 import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
-from datetime import datetime
 from pathlib import Path
-from typing import Any
 
-import numpy as np
-
-from fluffle.base.errors import contained, describe, printable
-from fluffle.base.sizes import human_bytes
-from fluffle.broker import Closed, Envelope, Recalled
-from fluffle.plugins.registry import error_line
+from fluffle.base.errors import describe
+from fluffle.broker import Envelope, Recalled
 from fluffle.schemas import (
-    Assignment,
-    ClientUpdate,
     Event,
     GlobalModel,
     Message,
     Plan,
     RunStamp,
-    Tensors,
     UserError,
-    tensors_sha256,
 )
-from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
-from fluffle.schemas.reasons import REASONS
 from fluffle.schemas.run_task import CHECKS_TASK
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
-from fluffle.schemas.verdicts import COUNTED, answered_in, verdicts_in
 from fluffle.worker.data.same_encoding import at_site
-from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_tried_trainer
-from fluffle.worker.services.answers import failed_update, make_update
+from fluffle.worker.services.answers import failed_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.incoming import models, tell_unable
-from fluffle.worker.services.masker import masked_later
-from fluffle.worker.services.shutdown import Service, Shutdown
+from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated import describes_devices
-from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
-from fluffle.worker.site.comparison import Candidate, Comparison, compared
-from fluffle.worker.site.contribution import Contribution, shown
+from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.held_out import HeldOut, measure, to_share
-from fluffle.worker.site.kept_model import KeptModel
-from fluffle.worker.site.policy import Alone
-from fluffle.worker.site.run_record import run_record
-from fluffle.worker.site.states import SiteStates
+from fluffle.worker.site.last_version import keep_last_version
+from fluffle.worker.site.participation import CannotLoad, Participation, turn_for
+from fluffle.worker.site.reports import reporting
 from fluffle.worker.site.statistics_answer import answer_request
 from fluffle.worker.site.studies import Studies
 from fluffle.worker.site.study_desk import StudyDesk
@@ -82,16 +61,13 @@ from fluffle.worker.site.task_choice import TaskChoice
 from fluffle.worker.tasks.registry import open_data
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.training.alone import plan_alone, train_alone
-from fluffle.worker.training.interface import Job, LocalTrainer, Scope
+from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)
 
 #: The time in seconds for which a site waits if it is not in the run's list of sites. Within this
 #: time, a restarted aggregator publishes its new list.
 _LIST_COMES_S = 30.0
-#: In this number of seconds, the log shows only the first rejections for each reason.
-_REJECTED_EVERY_S = 600.0
 #: The secret of sites that have no file for it.
 _SECRET = os.urandom(32)
 _CANNOT_LOAD = "the site cannot read its data or its task; the site's log has the details"
@@ -128,31 +104,32 @@ class ResidentService(Service):
         on_turn: called with every answer that was sent.
         open_task: a function that reads the site's data, and returns the plan's task.
         """
-        self._port = gate
+        self._gate = gate
         self._client = client
         self._stay = stay
-        self._secret = secret
-        self._states = states or ClientStates()
         self._models_folder = models_folder
         #: The run and the number of the last final version that has arrived.
         self._final = ("", -1)
         self._on_model = on_model
         self._on_turn = on_turn
-        self._shutdown = Shutdown(gate)
         self._desk = StudyDesk(gate, studies, client) if studies else None
         self._task_choice = TaskChoice(lambda: gate.policy, studies, stay)
         if studies:
             gate.submit_only_if(self._task_choice.is_still_allowed)
-        self._open_task = open_task
-        self._tasks = PerPlan(self._open_and_record)
-        self._trainers = PerPlan(make_trainer)
-        #: What the site has contributed to the present run. The run's id is "" between two runs.
-        self._contribution = Contribution("")
+        self._site = SiteContext(
+            gate,
+            client,
+            self._task_choice,
+            states or ClientStates(),
+            secret,
+            open_task,
+            make_trainer,
+        )
+        self._shutdown = self._site.shutdown
+        #: The site's part in the present run; None between two runs.
+        self._part: Participation | None = None
         #: The run whose aggregator was told that this site has joined.
         self._joined: RunStamp | None = None
-        #: The newest (version, attempt) of this run that needs no more training.
-        self._behind = (-1, 0)
-        self._received = 0
         self._refused = ""
         #: The last refusal of a task that was told, with the leader who was told and its phase.
         self._declined: tuple[RunStamp, bool, str] | None = None
@@ -168,18 +145,18 @@ class ResidentService(Service):
         has_news = False
         policy_changes = 0
         try:
-            for arrived in models(self._port, self._client, self._shutdown.told):
+            for arrived in models(self._gate, self._client, self._shutdown.told):
                 if self._outside is not None and time.monotonic() > self._outside[1]:
                     raise UserError(self._outside[0])
                 has_news |= self._desk is not None and self._desk.catch_up()
-                has_news |= policy_changes != self._port.policy_changes
-                policy_changes = self._port.policy_changes
-                if has_news and self._port.is_open:
+                has_news |= policy_changes != self._gate.policy_changes
+                policy_changes = self._gate.policy_changes
+                if has_news and self._gate.is_open:
                     has_news = False
                     if arrived is None and self._unanswered is not None:
                         self._take_part(self._unanswered, 0)
                 # Letters come first, because one may propose the study of this model.
-                while not self._shutdown.told.is_set() and (letter := self._port.receive_letter()):
+                while not self._shutdown.told.is_set() and (letter := self._gate.receive_letter()):
                     self._on_letter(letter)
                 if arrived is not None and self._on_model_arrived(*arrived):
                     return
@@ -189,7 +166,7 @@ class ResidentService(Service):
     def _on_letter(self, envelope: Envelope) -> None:
         """Handle a letter of the organiser. The audit log already has it."""
         if request := StatisticsRequest.of(envelope):
-            answer_request(request, self._client, self._port, self._task_choice, self._secret)
+            answer_request(request, self._client, self._gate, self._task_choice, self._site.secret)
         elif self._desk is not None and (proposal := Proposal.of(envelope)):
             self._desk.receive(proposal)
         else:
@@ -198,21 +175,12 @@ class ResidentService(Service):
     def _on_model_arrived(self, model: GlobalModel, size: int) -> bool:
         """Returns True if the service should end."""
         self._on_model(model, size)
-        self._received += size
         self._unanswered = None
-        self._hear_verdicts()
+        if self._part is not None:
+            self._part.hear_verdicts()
         run_id = model.run.run_id
         if model.final:
-            took_part = self._contribution.run_id == run_id
-            self._contribution.bytes_down += size if took_part else 0
-            self._on_final(model, took_part)
-            self._drop_task()
-            if not took_part:
-                return False
-            self._leave()
-            outlook = "; waiting for the next" if self._stay else ""
-            _log.info(f"run {run_id} is over{outlook}")
-            return not self._stay
+            return self._on_final(model, size)
         if not model.plan.admits(self._client):
             self._wait_for_list(
                 f"run {run_id} does not admit {self._client}. The organiser must add this name "
@@ -230,36 +198,28 @@ class ResidentService(Service):
             return
         if not self._accepts_task(model):
             return
-        if used_up := self._port.used_up("trainings"):
+        if used_up := self._gate.used_up("trainings"):
             self._unanswered = model
             self._decline(model, used_up)
             self._refuse(f"run {model.run.run_id}: {used_up}", waits=True)
             return
         self._declined = None
-        if self._contribution.run_id != model.run.run_id:
-            self._begin(model)
-        self._contribution.bytes_down += size
-        if model.version < self._behind[0]:  # a new leader has continued from an older copy
-            self._behind = (-1, 0)
-        if self._has_answered(model):
-            # A second update cannot count. It would use up budgets, and have new noise.
-            self._behind = max(self._behind, (model.version, model.attempt))
-        if not model.asks_for_weights and (model.version, model.attempt) > self._behind:
-            try:
-                self._contribute(model)
-            except Recalled:
-                _log.info(
-                    f"the answer to version {model.version} is recalled, because the approval "
-                    "ended while it waited for the broker"
-                )
-                self._accepts_task(model)  # tells the aggregator
-
-    def _has_answered(self, model: GlobalModel) -> bool:
-        """Returns whether the aggregator says that it holds this site's update of this version."""
-        came_in = self._port.last_model
-        if came_in is None or order(came_in.headers) != order(model.headers()):
-            return False
-        return self._client in answered_in((model.plan.residents or "").split(), came_in.headers)
+        part = self._part_in(model) or self._begin(model)
+        part.contribution.bytes_down += size
+        if not part.needs_training(model):
+            return
+        try:
+            with reporting(self._gate, model.run, self._client):
+                if not part.contribute(model, self._accepts_task):
+                    self._unanswered = model
+        except CannotLoad as error:
+            self._refuse(describe(error))
+        except Recalled:
+            _log.info(
+                f"the answer to version {model.version} is recalled, because the approval "
+                "ended while it waited for the broker"
+            )
+            self._accepts_task(model)  # tells the aggregator
 
     # ---- admission
 
@@ -268,7 +228,7 @@ class ResidentService(Service):
         aggregator would accept them.
         """
         run = model.run.run_id
-        user = self._port.user
+        user = self._gate.user
         if model.plan.identity == "broker" and user not in (None, self._client):
             return (
                 f"run {run}: a site must connect to the broker as the user with the site's name, "
@@ -280,16 +240,16 @@ class ResidentService(Service):
                 f"run {run}: clients keep a state that depends on which updates the aggregator "
                 "has counted. Sites do not receive this information, so they cannot take part."
             )
-        objection = self._port.objection_to(model)
+        objection = self._gate.objection_to(model)
         return f"run {run}: {objection}" if objection else ""
 
     def _accepts_task(self, model: GlobalModel) -> bool:
         """Choose the task for this model's run. If there is none, tell the aggregator why."""
         try:
-            self._choose_task(model.plan)
+            self._site.choose_task(model.plan)
         except UserError as error:
             self._sum_up()
-            self._drop_task()
+            self._site.drop_task()
             self._unanswered = model
             self._decline(model, describe(error) if isinstance(error, OtherTask) else _CANNOT_LOAD)
             # A proposal may still be on its way, and its approval takes a person.
@@ -299,45 +259,23 @@ class ResidentService(Service):
         self._unanswered = None
         return True
 
-    def _choose_task(self, plan: Plan) -> None:
-        """Raises: OtherTask if the site must not train this task; UserError."""
-        choice = self._task_choice.choose(plan)
-        if choice != self._port.choice:
-            self._port.choice = choice
-            self._tasks.clear()
-            self._trainers.clear()
-
-    def _drop_task(self) -> None:
-        """Keep no code and no data in memory. A run that continues reads them again."""
-        if self._port.choice is not None:
-            self._port.choice = None
-            self._tasks.clear()
-            self._trainers.clear()
-            self._task_choice.forget()
-
-    def _open_and_record(self, plan: Plan) -> Task:
-        task = self._open_task(plan)
-        choice = self._port.choice
-        if choice is not None and self._port.has_audit_log:
-            self._port.record("run", **run_record(plan, choice, task, self._port.policy))
-        return task
-
     def _decline(self, model: GlobalModel, why: str) -> None:
         """Tell a leader once why this site sends no updates: for its log, and for the ledger."""
         declined = model.run, model.asks_for_weights, why
         if declined == self._declined:
             return
         self._declined = declined
-        tell_unable(self._port, model.run, self._client, why)
+        tell_unable(self._gate, model.run, self._client, why)
         if not model.asks_for_weights:
-            failed = failed_update(self._turn(model), self._client, model.version, UserError(why))
+            turn = turn_for(self._client, model)
+            failed = failed_update(turn, self._client, model.version, UserError(why))
             # A refusal is no result of the study, so it needs no approval and uses none up.
-            choice, self._port.choice = self._port.choice, None
+            choice, self._gate.choice = self._gate.choice, None
             try:
                 with suppress(Recalled):
                     self._shutdown.submit(Envelope.of(failed))
             finally:
-                self._port.choice = choice
+                self._gate.choice = choice
 
     def _wait_for_list(self, why: str) -> None:
         """Wait for a while, because the aggregator may be restarting in order to add this site."""
@@ -358,12 +296,15 @@ class ResidentService(Service):
                 f"waiting for another run, because this site cannot take part in this one: {why}"
             )
 
-    # ---- one run
+    # ---- the beginning and the end of a run
 
-    def _begin(self, model: GlobalModel) -> None:
+    def _part_in(self, model: GlobalModel) -> Participation | None:
+        part = self._part
+        return part if part and part.contribution.run_id == model.run.run_id else None
+
+    def _begin(self, model: GlobalModel) -> Participation:
         self._sum_up()
-        self._contribution = Contribution(model.run.run_id)
-        self._behind = (-1, 0)
+        self._part = Participation(self._site, model.run.run_id, self._stay, self._on_turn)
         _log.info(f"admitted to run {model.run.run_id}")
         if describes_devices(model.plan):
             _log.info(
@@ -372,276 +313,33 @@ class ResidentService(Service):
             )
         self._joined = model.run
         event = Event(run=model.run, kind="joined", worker=self._client, slots=1)
-        self._port.emit(Envelope.of(event, {CHECKS_TASK: 1}))
+        self._gate.emit(Envelope.of(event, {CHECKS_TASK: 1}))
+        return self._part
+
+    def _on_final(self, model: GlobalModel, size: int) -> bool:
+        """Returns True if the service should end."""
+        part = self._part_in(model)
+        if part is not None:
+            part.contribution.bytes_down += size
+        if self._final != (model.run.run_id, model.version):
+            self._final = model.run.run_id, model.version
+            keep_last_version(self._site, model, self._models_folder, part)
+        self._site.drop_task()
+        if part is None:
+            return False
+        self._leave()
+        outlook = "; waiting for the next" if self._stay else ""
+        _log.info(f"run {model.run.run_id} is over{outlook}")
+        return not self._stay
 
     def _leave(self) -> None:
         """Tell the aggregator that this site no longer takes part, and log its contribution."""
         if self._joined is not None:
-            self._port.emit(Envelope.of(Event(run=self._joined, kind="left", worker=self._client)))
+            self._gate.emit(Envelope.of(Event(run=self._joined, kind="left", worker=self._client)))
         self._joined = None
         self._sum_up()
 
     def _sum_up(self) -> None:
-        if self._contribution.run_id:
-            _log.info(self._contribution.summary())
-        self._contribution = Contribution("")
-
-    def _on_final(self, model: GlobalModel, took_part: bool) -> None:
-        """Measure and store a run's last version, also if the site was away when the run ended."""
-        plan = model.plan
-        is_new = self._final != (model.run.run_id, model.version)
-        self._final = model.run.run_id, model.version
-        if not (is_new and plan.admits(self._client)) or self._port.policy.objection_to(plan):
-            return
-        kept = KeptModel(self._models_folder, model) if self._models_folder else None
-        is_wanted = kept is not None and not kept.is_stored()
-        compares = kept is not None and bool(self._port.policy.alone) and not kept.is_compared()
-        if not (is_wanted or compares or (took_part and self._port.policy.evaluation)):
-            return
-        lacking = f"the last version of run {model.run.run_id}"
-        try:
-            self._choose_task(plan)
-            plan = self._task_choice.own_plan(plan)
-            task = self._tasks.of(plan)
-            states = SiteStates(self._states, model.run.run_id, self._client)
-            state = states.load((model.version, model.attempt)) if plan.keeps_state else None
-            scope = Scope(model.version, at_site=True, state=state)
-            measured = measure(self._trainers.of(plan), model.tensors, scope, self._port.policy)
-            if took_part:
-                self._contribution.measured_last(measured.metrics)
-                self._share(model, measured)
-            if kept is not None and is_wanted:
-                file = kept.store(task, state, measured, self._contribution if took_part else None)
-                self._port.record("kept", run_id=model.run.run_id, version=model.version)
-                _log.info(f"version {model.version} is stored in {file}; {measured}")
-            if kept is not None and compares:
-                lacking = "the comparison with training alone"
-                kept.add(self._compared(plan, Candidate(model.tensors, scope)))
-                _log.info(f"the report in {kept.folder} now compares both models")
-        except (OtherTask, Recalled):
-            pass  # the site has refused this run
-        except Closed:
-            raise
-        except BaseException as error:
-            _log.warning(
-                f"{lacking} was not stored, and the site tries again when it is restarted: "
-                f"{describe(contained(error))}"
-            )
-
-    def _compared(self, plan: Plan, federated: Candidate) -> Comparison:
-        """Train alone, and compare both models. Raises: UserError; the errors of the task."""
-        versions = federated.scope.version
-        turns = (self._port.policy.alone or Alone()).turns or max(1, versions)
-        _log.info(f"training alone for {turns:,} turns, of which nothing is sent")
-        trainer = self._trainers.of(plan_alone(plan))
-        job = Job(self._client, 0)
-        own = train_alone(trainer, trainer.initial(), job, turns, versions, self._check_may_go_on)
-        alone = Candidate(own.tensors, replace(federated.scope, state=own.state))
-        return compared(trainer, federated, alone, turns, self._check_may_go_on)
-
-    def _check_may_go_on(self) -> None:
-        """Raises: UserError if the site must end its training alone."""
-        hours = self._port.policy.hours
-        if self._shutdown.told.is_set():
-            raise UserError("the site was stopped")
-        if not self._task_choice.is_still_allowed():
-            raise UserError("the study is no longer approved")
-        if hours is not None and not hours.holds(datetime.now()):
-            raise UserError(f"the policy allows training only during these hours: {hours.open}")
-
-    # ---- one version
-
-    def _turn(self, model: GlobalModel) -> Assignment:
-        run = model.run
-        version = model.version
-        attempt = model.attempt
-        return Assignment(
-            run=run,
-            assignment_id=resident_update_id(run.run_id, self._client, version, attempt),
-            client=self._client,
-            turn=attempt + 1,
-            version=version,
-        )
-
-    def _contribute(self, model: GlobalModel) -> None:
-        turn = self._turn(model)
-        own = model.model_copy(update={"plan": self._task_choice.own_plan(model.plan)})
-        try:
-            task = self._tasks.of(own.plan)
-        except UserError as error:
-            self._report_failure(turn, "the site cannot read its data or its task")
-            self._refuse(describe(error))
-            return
-        started = time.perf_counter()
-        line = ""
-        measured = HeldOut({}, 0)
-
-        def do(step: Action) -> Any:
-            nonlocal line, measured
-            match step:
-                case Fetch():
-                    return own
-                case Train():
-                    result, measured, line = self._train(step)
-                    return result
-                case Submit() if not self._accepts_task(model):
-                    pass  # the approval was withdrawn during the training
-                case Submit(update):
-                    self._share(model, measured)
-                    before = self._newest(model.run)
-                    if size := self._submit(turn, update):
-                        self._contribution.add(update, size)
-                        passed = time.perf_counter() - started
-                        _log.info(f"{line}; {human_bytes(size)} sent, {passed:.1f} s in total")
-                        self._tell_if_stale(turn, before)
-                    else:
-                        self._contribution.withheld += 1
-                        self._unanswered = model
-                case Report(error):
-                    self._failed(turn, error, task)
-
-        drive(turn_of(turn), do)
-
-    def _failed(self, turn: Assignment, error: BaseException, task: Task) -> None:
-        kind = printable(type(error).__name__, 100)
-        self._report_failure(turn, f"{kind} at the site")
-        known = isinstance(error, UserError)
-        why = describe(error) if known else error_line(error, task)
-        if not self._contribution.updates and not self._stay:
-            raise UserError(f"cannot train on this site's data: {why}") from error
-        _log.warning(f"version {turn.version}: the training failed: {why}")
-
-    def _report_failure(self, turn: Assignment, kind: str) -> None:
-        shown_error = UserError(f"{kind}; the site's log has the details")
-        failed = failed_update(turn, self._client, turn.version, shown_error)
-        self._contribution.bytes_up += self._submit(turn, failed)
-        self._contribution.failures += 1
-
-    def _train(self, step: Train) -> tuple[ClientUpdate | BaseException, HeldOut, str]:
-        """Returns the update, the global model's results, and a line for the log. If the training
-        fails, returns the error instead of the update.
-        """
-        started = time.perf_counter()
-        model = step.model
-        try:
-            trainer = self._trainers.of(model.plan)
-            turn = model.version, model.attempt
-            states = SiteStates(self._states, model.run.run_id, self._client)
-            state = self._load(states, turn) if model.plan.keeps_state else None
-            scope = Scope(model.version, at_site=True, state=state)
-            measured = measure(trainer, model.tensors, scope, self._port.policy)
-            seed = self._seed_for(model)
-            trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
-            kept = trained.state
-            of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=kept))
-            received = self._received
-            self._received = 0
-            facts = {
-                "worker": self._client,
-                "slot_s": time.perf_counter() - started,
-                "received_bytes": received,
-            }
-            plan = model.plan.model_copy(update={"seed": seed})  # for steps such as random_k
-            step = replace(step, model=model.model_copy(update={"plan": plan}))
-            # Pass None as the state, so that the steps use no error feedback: a site does not know
-            # which of its updates was counted last.
-            update, _ = make_update(step, trained, None, facts, np.random.default_rng, masked_later)
-            if model.plan.keeps_state:
-                states.save(turn, kept)
-        except BaseException as error:  # after an error in a task, the site skips only one version
-            return contained(error), HeldOut({}, 0), ""
-        line = f"version {model.version}: trained on {trained.examples:,} examples"
-        of_global, held_out, _ = measured
-        metric = next((m for m in ("accuracy", "loss") if m in of_global and m in of_local), None)
-        if held_out and metric:
-            before = of_global[metric]
-            after = of_local[metric]
-            self._contribution.measured(metric, before, after)
-            here = f"{metric} on {held_out:,} held-out examples"
-            line += (
-                f"; {here}: global model {shown(metric, before)}, local model "
-                f"{shown(metric, after)}"
-            )
-        return update, measured, line
-
-    def _seed_for(self, model: GlobalModel) -> int:
-        """Returns the secret seed of a training. It is the same after a restart. Other weights get
-        another seed, so the organiser cannot make a task repeat its noise and subtract it.
-        """
-        about = f"training {model.run.run_id} {tensors_sha256(model.tensors)}"
-        return int.from_bytes(hmac.digest(self._secret, about.encode(), "sha256"))
-
-    def _share(self, model: GlobalModel, measured: HeldOut) -> None:
-        newest = self._newest(model.run)
-        if evaluation := to_share(measured, model, newest, self._client, self._port.policy):
-            before = self._port.bytes_up
-            self._shutdown.submit(Envelope.of(evaluation))
-            self._contribution.bytes_up += self._port.bytes_up - before
-
-    def _load(self, states: SiteStates, turn: tuple[int, int]) -> Tensors | None:
-        state = states.load(turn)
-        if state is None:
-            _log.warning(
-                f"version {turn[0]}: the earlier state of {self._client} is missing, so "
-                f"{self._client} starts with a new state."
-            )
-        elif not state:
-            _log.info(
-                f"{self._client} has no saved state for this run yet, and starts with a new state."
-            )
-        return state
-
-    def _submit(self, turn: Assignment, answer: Message) -> int:
-        """Send an answer, and wait until the broker has confirmed it. Returns the number of bytes
-        that were sent; 0 if the gate has withheld it.
-        """
-        before = self._port.bytes_up
-        self._shutdown.submit(Envelope.of(answer))
-        self._on_turn(answer)
-        if self._port.bytes_up == before:
-            return 0
-        self._behind = turn.version, turn.turn - 1
-        newest = self._newest(turn.run)
-        if newest is not None and order(newest.headers)[2] == turn.version:
-            # The answer is also valid for a newer attempt at this version that arrived meanwhile.
-            self._behind = max(self._behind, order(newest.headers)[2:])
-        return self._port.bytes_up - before
-
-    def _newest(self, run: RunStamp) -> Envelope | None:
-        """Returns the newest model, or None if that model belongs to another run."""
-        newest = self._port.newest_model()
-        is_known = newest is not None and newest.headers.get("run_id") == run.run_id
-        return newest if is_known else None
-
-    def _tell_if_stale(self, turn: Assignment, before: Envelope | None) -> None:
-        """Log if the last update is too old to count, unless the aggregator sends verdicts, as
-        those after 0.3.0 do. before: the newest model before the update left.
-        """
-        if before is None or (after := self._newest(turn.run)) is None:
-            return
-        # A version that has arrived since then may contain this very update.
-        newer = max(order(before.headers)[2], order(after.headers)[2] - 1) - turn.version
-        limit = after.headers.get(MAX_STALENESS)
-        has_verdicts = verdicts_in(turn.run.run_id, after.headers)
-        if isinstance(limit, int) and newer > limit and not has_verdicts:
-            _log.warning(
-                f"the update {turn.assignment_id} was not counted (too_stale: "
-                f"{REASONS['too_stale']})",
-                extra={"kind": "too_stale", "every_s": _REJECTED_EVERY_S},
-            )
-
-    def _hear_verdicts(self) -> None:
-        """Log what the newest model says about this site's updates."""
-        newest = self._port.last_model
-        run_id = self._contribution.run_id
-        if newest is None or newest.headers.get("run_id") != run_id:
-            return
-        told = verdicts_in(run_id, newest.headers)
-        for update_id, verdict in self._contribution.hear(told).items():
-            self._port.record("verdict", message_id=update_id, state=verdict)
-            if verdict != COUNTED:
-                _log.warning(
-                    f"the update {update_id} was not counted ({verdict}: "
-                    f"{REASONS.get(verdict, 'a reason of a newer release')})",
-                    extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
-                )
+        if self._part is not None:
+            _log.info(self._part.contribution.summary())
+        self._part = None

@@ -215,6 +215,8 @@ class FaultyWorkerPort:
         self.inner.submit_only_if(is_allowed)
 
     def emit(self, envelope: Envelope) -> None:
+        if envelope.headers.get("kind") == "training":
+            return  # a site's reports follow the real clock, and events may be lost
         self._world.point("emit")
         self.inner.emit(envelope)
 

@@ -33,7 +33,8 @@ from fluffle.schemas.codec import unpack
 from fluffle.schemas.messages import order, resident_update_id
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.service import ResidentService
+from fluffle.worker.site.service import _SECRET, ResidentService
+from fluffle.worker.site.training import seed_for
 from fluffle.worker.tasks import registry as tasks
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.training.interface import Job
@@ -551,7 +552,7 @@ def test_what_a_site_keeps_never_leaves_it_and_is_exact_through_kills(
     trainer = make_trainer(Plan.of(tables, "delta"))
     stamp = RunStamp(run_id="run", run_started=1, epoch=1)
     model = GlobalModel(run=stamp, version=0, plan=trainer.plan, tensors=SHARED)
-    seed = ResidentService(Gate(Scripted().port), "lab-3")._seed_for(model)
+    seed = seed_for(_SECRET, model)
     state, expected = dict[str, Any](), []
     for version in (0, 2, 3):
         trained = trainer.train(

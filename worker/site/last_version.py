@@ -1,0 +1,99 @@
+"""What a site does with the last version of a run."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+
+from fluffle.base.errors import contained, describe
+from fluffle.broker import Closed, Recalled
+from fluffle.schemas import (
+    GlobalModel,
+    Plan,
+    UserError,
+)
+from fluffle.worker.site.comparison import Candidate, Comparison, compared
+from fluffle.worker.site.context import SiteContext
+from fluffle.worker.site.held_out import measure
+from fluffle.worker.site.kept_model import KeptModel
+from fluffle.worker.site.participation import Participation
+from fluffle.worker.site.policy import Alone
+from fluffle.worker.site.states import SiteStates
+from fluffle.worker.tasks.same_task import OtherTask
+from fluffle.worker.training.alone import plan_alone, train_alone
+from fluffle.worker.training.interface import Job, Scope
+
+_log = logging.getLogger(__name__)
+
+
+def keep_last_version(
+    site: SiteContext, model: GlobalModel, folder: Path | None, part: Participation | None
+) -> None:
+    """Measure and store a run's last version, also if the site was away when the run ended.
+
+    part: None if the site was away.
+    """
+    plan = model.plan
+    if not plan.admits(site.client) or site.gate.policy.objection_to(plan):
+        return
+    kept = KeptModel(folder, model) if folder else None
+    is_wanted = kept is not None and not kept.is_stored()
+    compares = kept is not None and bool(site.gate.policy.alone) and not kept.is_compared()
+    if not (is_wanted or compares or (part and site.gate.policy.evaluation)):
+        return
+    lacking = f"the last version of run {model.run.run_id}"
+    try:
+        site.choose_task(plan)
+        plan = site.task_choice.own_plan(plan)
+        task = site.tasks.of(plan)
+        states = SiteStates(site.states, model.run.run_id, site.client)
+        state = states.load((model.version, model.attempt)) if plan.keeps_state else None
+        scope = Scope(model.version, at_site=True, state=state)
+        measured = measure(site.trainers.of(plan), model.tensors, scope, site.gate.policy)
+        if part:
+            part.contribution.measured_last(measured.metrics)
+            part.share(model, measured)
+        if kept is not None and is_wanted:
+            file = kept.store(task, state, measured, part.contribution if part else None)
+            site.gate.record("kept", run_id=model.run.run_id, version=model.version)
+            _log.info(f"version {model.version} is stored in {file}; {measured}")
+        if kept is not None and compares:
+            lacking = "the comparison with training alone"
+            kept.add(_compared(site, plan, Candidate(model.tensors, scope)))
+            _log.info(f"the report in {kept.folder} now compares both models")
+    except (OtherTask, Recalled):
+        pass  # the site has refused this run
+    except Closed:
+        raise
+    except BaseException as error:
+        _log.warning(
+            f"{lacking} was not stored, and the site tries again when it is restarted: "
+            f"{describe(contained(error))}"
+        )
+
+
+def _compared(site: SiteContext, plan: Plan, federated: Candidate) -> Comparison:
+    """Train alone, and compare both models. Raises: UserError; the errors of the task."""
+    versions = federated.scope.version
+    turns = (site.gate.policy.alone or Alone()).turns or max(1, versions)
+    _log.info(f"training alone for {turns:,} turns, of which nothing is sent")
+    trainer = site.trainers.of(plan_alone(plan))
+    check = partial(_check_may_go_on, site)
+    job = Job(site.client, 0)
+    own = train_alone(trainer, trainer.initial(), job, turns, versions, check)
+    alone = Candidate(own.tensors, replace(federated.scope, state=own.state))
+    return compared(trainer, federated, alone, turns, check)
+
+
+def _check_may_go_on(site: SiteContext) -> None:
+    """Raises: UserError if the site must end its training alone."""
+    hours = site.gate.policy.hours
+    if site.shutdown.told.is_set():
+        raise UserError("the site was stopped")
+    if not site.task_choice.is_still_allowed():
+        raise UserError("the study is no longer approved")
+    if hours is not None and not hours.holds(datetime.now()):
+        raise UserError(f"the policy allows training only during these hours: {hours.open}")

@@ -1,0 +1,217 @@
+"""A site's part in one run: its trainings, its answers, and the verdicts on them."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any
+
+from fluffle.base.errors import contained, describe, printable
+from fluffle.base.sizes import human_bytes
+from fluffle.broker import Envelope
+from fluffle.plugins.registry import error_line
+from fluffle.schemas import (
+    Assignment,
+    GlobalModel,
+    Message,
+    RunStamp,
+    UserError,
+)
+from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
+from fluffle.schemas.reasons import REASONS
+from fluffle.schemas.verdicts import COUNTED, answered_in, verdicts_in
+from fluffle.worker.services.answers import failed_update
+from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
+from fluffle.worker.site.context import SiteContext
+from fluffle.worker.site.contribution import Contribution
+from fluffle.worker.site.held_out import HeldOut, to_share
+from fluffle.worker.site.training import Training, train
+from fluffle.worker.tasks.task import Task
+
+_log = logging.getLogger(__name__)
+
+#: In this number of seconds, the log shows only the first rejections for each reason.
+_REJECTED_EVERY_S = 600.0
+
+
+class CannotLoad(UserError):
+    """The site cannot read its data or its task. The aggregator has been told."""
+
+
+def turn_for(client: str, model: GlobalModel) -> Assignment:
+    """Returns the turn that a site gives itself for this model."""
+    return Assignment(
+        run=model.run,
+        assignment_id=resident_update_id(model.run.run_id, client, model.version, model.attempt),
+        client=client,
+        turn=model.attempt + 1,
+        version=model.version,
+    )
+
+
+class Participation:
+    """Begins when a run admits the site, and ends with the run or with the task's approval."""
+
+    def __init__(
+        self, site: SiteContext, run_id: str, stay: bool, on_turn: Callable[[Message | None], None]
+    ) -> None:
+        self.contribution = Contribution(run_id)
+        self._site = site
+        self._gate = site.gate
+        self._stay = stay
+        self._on_turn = on_turn
+        #: The newest (version, attempt) that needs no more training.
+        self._behind = (-1, 0)
+        #: How many of the received bytes the site's updates have reported.
+        self._reported_bytes = 0
+
+    def needs_training(self, model: GlobalModel) -> bool:
+        """Returns whether the site owes an answer to this model."""
+        if model.version < self._behind[0]:  # a new leader has continued from an older copy
+            self._behind = (-1, 0)
+        if self._has_answered(model):
+            # A second update cannot count. It would use up budgets, and have new noise.
+            self._behind = max(self._behind, (model.version, model.attempt))
+        return not model.asks_for_weights and (model.version, model.attempt) > self._behind
+
+    def contribute(self, model: GlobalModel, is_approved: Callable[[GlobalModel], bool]) -> bool:
+        """Train, and send the answer. Returns False if the policy has withheld the update.
+
+        is_approved: asked after the training. Raises: CannotLoad, UserError, Recalled, Closed.
+        """
+        turn = turn_for(self._site.client, model)
+        own = model.model_copy(update={"plan": self._site.task_choice.own_plan(model.plan)})
+        try:
+            task = self._site.tasks.of(own.plan)
+        except UserError as error:
+            self._report_failure(turn, "the site cannot read its data or its task")
+            raise CannotLoad(describe(error)) from error
+        started = time.perf_counter()
+        withheld = self.contribution.withheld
+        training: Training
+
+        def do(step: Action) -> Any:
+            nonlocal training
+            match step:
+                case Fetch():
+                    return own
+                case Train():
+                    try:
+                        training = self._train(step)
+                    except BaseException as error:  # the site skips only this version
+                        return contained(error)
+                    return training.update
+                case Submit() if is_approved(model):
+                    self.share(model, training.of_global)
+                    self._send(turn, training, started)
+                case Report(failure):
+                    self._failed(turn, failure, task)
+
+        drive(turn_of(turn), do)
+        return self.contribution.withheld == withheld
+
+    def _train(self, step: Train) -> Training:
+        training = train(self._site, step, self.contribution.bytes_down - self._reported_bytes)
+        self._reported_bytes = self.contribution.bytes_down
+        if metric := training.metric:
+            before = training.of_global.metrics[metric]
+            self.contribution.measured(metric, before, training.of_local[metric])
+        return training
+
+    def _send(self, turn: Assignment, training: Training, started: float) -> None:
+        before = self._newest(turn.run)
+        if size := self._submit(turn, training.update):
+            self.contribution.add(training.update, size)
+            passed = time.perf_counter() - started
+            _log.info(f"{training}; {human_bytes(size)} sent, {passed:.1f} s in total")
+            self._tell_if_stale(turn, before)
+        else:
+            self.contribution.withheld += 1
+
+    def share(self, model: GlobalModel, measured: HeldOut) -> None:
+        """Send a version's results on held-out examples, if the policy allows it."""
+        newest = self._newest(model.run)
+        if evaluation := to_share(measured, model, newest, self._site.client, self._gate.policy):
+            before = self._gate.bytes_up
+            self._site.shutdown.submit(Envelope.of(evaluation))
+            self.contribution.bytes_up += self._gate.bytes_up - before
+
+    def hear_verdicts(self) -> None:
+        """Log what the newest model says about this site's updates."""
+        newest = self._gate.last_model
+        run_id = self.contribution.run_id
+        if newest is None or newest.headers.get("run_id") != run_id:
+            return
+        told = verdicts_in(run_id, newest.headers)
+        for update_id, verdict in self.contribution.hear(told).items():
+            self._gate.record("verdict", message_id=update_id, state=verdict)
+            if verdict != COUNTED:
+                _log.warning(
+                    f"the update {update_id} was not counted ({verdict}: "
+                    f"{REASONS.get(verdict, 'a reason of a newer release')})",
+                    extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
+                )
+
+    def _has_answered(self, model: GlobalModel) -> bool:
+        """Returns whether the aggregator says that it holds this site's update of this version."""
+        came_in = self._gate.last_model
+        if came_in is None or order(came_in.headers) != order(model.headers()):
+            return False
+        return self._site.client in answered_in(
+            (model.plan.residents or "").split(), came_in.headers
+        )
+
+    def _failed(self, turn: Assignment, error: BaseException, task: Task) -> None:
+        kind = printable(type(error).__name__, 100)
+        self._report_failure(turn, f"{kind} at the site")
+        known = isinstance(error, UserError)
+        why = describe(error) if known else error_line(error, task)
+        if not self.contribution.updates and not self._stay:
+            raise UserError(f"cannot train on this site's data: {why}") from error
+        _log.warning(f"version {turn.version}: the training failed: {why}")
+
+    def _report_failure(self, turn: Assignment, kind: str) -> None:
+        shown_error = UserError(f"{kind}; the site's log has the details")
+        failed = failed_update(turn, self._site.client, turn.version, shown_error)
+        self.contribution.bytes_up += self._submit(turn, failed)
+        self.contribution.failures += 1
+
+    def _submit(self, turn: Assignment, answer: Message) -> int:
+        """Send an answer, and wait until the broker has confirmed it. Returns the number of bytes
+        that were sent; 0 if the gate has withheld it.
+        """
+        before = self._gate.bytes_up
+        self._site.shutdown.submit(Envelope.of(answer))
+        self._on_turn(answer)
+        if self._gate.bytes_up == before:
+            return 0
+        self._behind = turn.version, turn.turn - 1
+        newest = self._newest(turn.run)
+        if newest is not None and order(newest.headers)[2] == turn.version:
+            # The answer is also valid for a newer attempt at this version that arrived meanwhile.
+            self._behind = max(self._behind, order(newest.headers)[2:])
+        return self._gate.bytes_up - before
+
+    def _newest(self, run: RunStamp) -> Envelope | None:
+        """Returns the newest model, or None if that model belongs to another run."""
+        newest = self._gate.newest_model()
+        is_known = newest is not None and newest.headers.get("run_id") == run.run_id
+        return newest if is_known else None
+
+    def _tell_if_stale(self, turn: Assignment, before: Envelope | None) -> None:
+        """Log if the last update is too old to count, unless the aggregator sends verdicts, as
+        those after 0.3.0 do. before: the newest model before the update left.
+        """
+        if before is None or (after := self._newest(turn.run)) is None:
+            return
+        # A version that has arrived since then may contain this very update.
+        newer = max(order(before.headers)[2], order(after.headers)[2] - 1) - turn.version
+        limit = after.headers.get(MAX_STALENESS)
+        has_verdicts = verdicts_in(turn.run.run_id, after.headers)
+        if isinstance(limit, int) and newer > limit and not has_verdicts:
+            _log.warning(
+                f"the update {turn.assignment_id} was not counted (too_stale: "
+                f"{REASONS['too_stale']})",
+                extra={"kind": "too_stale", "every_s": _REJECTED_EVERY_S},
+            )

@@ -1,0 +1,104 @@
+"""One training at a site, with the measurements before and after it."""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import time
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from fluffle.schemas import (
+    ClientUpdate,
+    GlobalModel,
+    Tensors,
+    tensors_sha256,
+)
+from fluffle.worker.services.answers import make_update
+from fluffle.worker.services.masker import masked_later
+from fluffle.worker.services.turn import Train
+from fluffle.worker.site.context import SiteContext
+from fluffle.worker.site.contribution import shown
+from fluffle.worker.site.held_out import HeldOut, measure
+from fluffle.worker.site.states import SiteStates
+from fluffle.worker.training.interface import Scope
+
+_log = logging.getLogger(__name__)
+
+
+class Training(NamedTuple):
+    """The results of one training."""
+
+    update: ClientUpdate
+    examples: int
+    #: The results of the global and of the trained model on the site's held-out examples.
+    of_global: HeldOut
+    of_local: dict[str, float]
+
+    @property
+    def metric(self) -> str | None:
+        """The metric by which the log compares both models."""
+        both = self.of_global.metrics.keys() & self.of_local if self.of_global.examples else ()
+        return next((name for name in ("accuracy", "loss") if name in both), None)
+
+    def __str__(self) -> str:
+        line = f"version {self.update.base_version}: trained on {self.examples:,} examples"
+        if metric := self.metric:
+            line += (
+                f"; {metric} on {self.of_global.examples:,} held-out examples: "
+                f"global model {shown(metric, self.of_global.metrics[metric])}, "
+                f"local model {shown(metric, self.of_local[metric])}"
+            )
+        return line
+
+
+def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
+    """Train one version, and save the state that the plan keeps. Raises: the task's errors."""
+    started = time.perf_counter()
+    model = step.model
+    trainer = site.trainers.of(model.plan)
+    turn = model.version, model.attempt
+    states = SiteStates(site.states, model.run.run_id, site.client)
+    state = _load(site, states, turn) if model.plan.keeps_state else None
+    scope = Scope(model.version, at_site=True, state=state)
+    of_global = measure(trainer, model.tensors, scope, site.gate.policy)
+    seed = seed_for(site.secret, model)
+    trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
+    of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=trained.state))
+    facts = {
+        "worker": site.client,
+        "slot_s": time.perf_counter() - started,
+        "received_bytes": received_bytes,
+    }
+    plan = model.plan.model_copy(update={"seed": seed})  # for steps such as random_k
+    step = replace(step, model=model.model_copy(update={"plan": plan}))
+    # Pass None as the state, so that the steps use no error feedback: a site does not know which of
+    # its updates was counted last.
+    update, _ = make_update(step, trained, None, facts, np.random.default_rng, masked_later)
+    if model.plan.keeps_state:
+        states.save(turn, trained.state)
+    return Training(update, trained.examples, of_global, of_local)
+
+
+def seed_for(secret: bytes, model: GlobalModel) -> int:
+    """Returns the secret seed of a training. It is the same after a restart. Other weights get
+    another seed, so the organiser cannot make a task repeat its noise and subtract it.
+    """
+    about = f"training {model.run.run_id} {tensors_sha256(model.tensors)}"
+    return int.from_bytes(hmac.digest(secret, about.encode(), "sha256"))
+
+
+def _load(site: SiteContext, states: SiteStates, turn: tuple[int, int]) -> Tensors | None:
+    state = states.load(turn)
+    if state is None:
+        _log.warning(
+            f"version {turn[0]}: the earlier state of {site.client} is missing, so "
+            f"{site.client} starts with a new state."
+        )
+    elif not state:
+        _log.info(
+            f"{site.client} has no saved state for this run yet, and starts with a new state."
+        )
+    return state
