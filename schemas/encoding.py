@@ -51,12 +51,42 @@ class ColumnEncoding(BaseModel, frozen=True, extra="forbid"):
         return [*names, f"{self.name} is missing"] if self.mark_missing else names
 
 
+class ColumnSummary(BaseModel, frozen=True):
+    """The values of one column before they are encoded, without its empty cells."""
+
+    count: int
+    mean: float = 0.0
+    deviation: float = 0.0
+    #: Whether all values are 0 or 1.
+    is_binary: bool = False
+    #: For a column of categories: the number of rows of each word.
+    words: dict[str, int] = {}
+
+
+class TableFormat(BaseModel, frozen=True, extra="forbid"):
+    """The arguments of ``read_csv`` in which the training table differs from a plain one."""
+
+    delimiter: str | None = None
+    decimal: str | None = None
+    encoding: str | None = None
+    sheet: str | None = None
+    names: tuple[str, ...] | None = None
+    #: Those of ``names`` that new rows may lack.
+    targets: tuple[str, ...] = ()
+
+
 class Encoding(BaseModel, frozen=True, extra="forbid"):
     """How the columns of a table become a model's inputs, in order."""
 
     columns: tuple[ColumnEncoding, ...] = Field(min_length=1)
     #: The names of the target's classes, in the order of their numbers. () for numbers.
     classes: tuple[str, ...] = ()
+    format: TableFormat | None = None
+
+    @classmethod
+    def plain(cls, columns: tuple[str, ...]) -> Self:
+        """Returns the encoding that takes these columns of numbers as they are."""
+        return cls(columns=tuple(ColumnEncoding(name=name) for name in columns))
 
     @property
     def features(self) -> tuple[str, ...]:
@@ -71,6 +101,10 @@ class Encoding(BaseModel, frozen=True, extra="forbid"):
     def with_classes(self, classes: tuple[str, ...]) -> Self:
         """Returns the same encoding for a target with these classes."""
         return self.model_copy(update={"classes": classes})
+
+    def with_format(self, format: TableFormat | None) -> Self:
+        """Returns the same encoding for a training table of this format."""
+        return self.model_copy(update={"format": format})
 
     def as_json(self) -> str:
         """Returns the text of a file that ``like=`` of a reader takes."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from fluffle.schemas.encoding import Encoding
+from fluffle.schemas.encoding import ColumnSummary, Encoding, TableFormat
 
 #: The releases that stored no description of the data, and whose readers had other defaults.
 FIRST_RELEASE = "0.1.0"
@@ -42,6 +42,17 @@ class ExampleFacts(BaseModel, frozen=True):
     encoding: Encoding | None = None
     #: Whether the inputs are a table's columns that the task has not changed.
     are_as_read: bool = False
+    format: TableFormat | None = None
+    #: For the training examples of a table: its columns of numbers, to compare new rows with.
+    summaries: dict[str, ColumnSummary] = {}
+
+    @property
+    def table_encoding(self) -> Encoding | None:
+        """How a new table becomes such inputs, also if it has only numbers; None if not known."""
+        if self.encoding is None and not self.are_as_read:
+            return None
+        encoding = self.encoding or Encoding.plain(self.columns).with_classes(self.classes)
+        return encoding.with_format(self.format)
 
     @property
     def features(self) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from fluffle.runner.launch import launch
 from fluffle.runner.placement import Placement
 from fluffle.schemas import ClientUpdate, Tensors, UserError
 from fluffle.sweeps.plan import is_sweep
-from fluffle.worker.data.origins import forget_logged
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.tasks.registry import data_at, given_data
 
 if TYPE_CHECKING:
@@ -221,7 +221,7 @@ def _alone() -> Iterator[None]:
         forget_changed()
         yield
     finally:
-        forget_logged()
+        JOURNAL.end_run()
         _ONE.release()
 
 

@@ -12,8 +12,12 @@ from numpy.typing import ArrayLike, NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.schemas.encoding import Encoding
+from fluffle.schemas.encoding import Encoding, TableFormat
+from fluffle.worker.data import earlier
+from fluffle.worker.data.alignment import description_of, joined_description
+from fluffle.worker.data.context import check_may_learn
 from fluffle.worker.data.declared import columns_of, in_columns
+from fluffle.worker.data.description import Description, Division, checksum_of, described
 from fluffle.worker.data.frames import (
     as_array,
     column_names,
@@ -21,16 +25,19 @@ from fluffle.worker.data.frames import (
     differences,
     matching_places,
 )
-from fluffle.worker.data.origins import Origin, checksum_of, note, origin_of
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.partitions import some_of_each
 from fluffle.worker.data.raw_table import Encoded
-from fluffle.worker.data.same_encoding import check_may_learn, check_same_encoding
 from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.summaries import doubts_about_clients
 
 #: An array with pictures has at least this number of axes.
 _OF_PICTURE = 3
 #: If pictures have no value above this limit, they were scaled, for example to the range 0 to 1.
 _SCALED = 5
+#: The largest number of columns or classes that a line names.
+_NAMED = 6
+_OF = "ClientData.of"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -69,23 +76,47 @@ class ClientData:
     encoded: Encoded | None = field(default=None, repr=False)
     #: For a table without an encoding: the checksum that ``x`` had when it was read.
     checksum: int | None = field(default=None, repr=False)
+    #: The group of each example, such as its patient, shape (examples,). A group is never divided.
+    groups: NDArray[Any] | None = field(default=None, repr=False)
+    #: The time of each example, shape (examples,). ``split`` holds out the latest examples.
+    times: NDArray[Any] | None = field(default=None, repr=False)
+    #: How the table's file differs from a plain one.
+    format: TableFormat | None = field(default=None, repr=False)
+    #: The table's columns that were not read.
+    unread: tuple[str, ...] = field(default=(), repr=False)
+    #: How ``split`` has made these data.
+    division: Division = field(default_factory=Division, repr=False)
 
     def __post_init__(self) -> None:
-        origin = Origin(self.understood, has_doubts=bool(self.doubts), missing=self.missing)
-        of_inputs = origin._replace(
-            columns=self.columns,
-            units=self.units,
+        for name in ("groups", "times"):
+            if (values := getattr(self, name)) is not None:
+                object.__setattr__(self, name, _one_for_each(values, len(self.y), name))
+        description = self._description
+        JOURNAL.announce(description)
+        earlier.remember(description, self.x, self.y, self.owners)
+
+    @property
+    def _description(self) -> Description:
+        has_columns = getattr(self.x, "shape", ())[-1:] == (len(self.columns),)
+        is_of_reader = self.understood and not self.understood.startswith(_OF)
+        return Description(
+            line=self.understood,
+            has_doubts=bool(self.doubts),
+            columns=column_names(self.x) or (self.columns if has_columns else ()),
             columns_are_listed=self.columns_are_listed,
-            encoded=self.encoded,
+            units=self.units if is_of_reader else None,
+            encoding=self.encoded.encoding if self.encoded else None,
+            table=self.encoded.table if self.encoded else None,
             checksum=self.checksum,
+            format=self.format,
+            targets=column_names(self.y) or self.targets,
+            targets_are_listed=bool(self.targets),
+            classes=self.classes or (() if is_of_reader else None),
+            missing=self.missing,
+            clients=self.clients,
+            groups=self.groups,
+            division=self.division,
         )
-        note(of_inputs, self.x)
-        of_targets = origin._replace(
-            classes=self.classes, columns=self.targets, columns_are_listed=bool(self.targets)
-        )
-        note(of_targets, self.y)
-        if self.owners is not None:
-            note(Origin(clients=self.clients), self.owners)
 
     @classmethod
     def of(
@@ -103,10 +134,11 @@ class ClientData:
         """
         data = cls.joined(clients, classes, columns)
         empty = [str(name) for name in clients if str(name) not in data.clients]
-        doubts = (*data.doubts_about_scale(), *doubts_about_empty(empty))
+        about_columns = [*doubts_about_clients(data._description, data.x, data.owners)][:_NAMED]
+        doubts = (*about_columns, *data.doubts_about_scale(), *doubts_about_empty(empty))
         if not doubts:
             return data
-        return replace(data, understood=f"ClientData.of: {'; '.join(doubts)}", doubts=doubts)
+        return replace(data, understood=f"{_OF}: {'; '.join(doubts)}", doubts=doubts)
 
     @classmethod
     def joined(
@@ -125,19 +157,19 @@ class ClientData:
                 raise UserError(f"{name}: an array has masked values. Fill them with .filled(…).")
             if _is_empty(x) and _is_empty(y):
                 continue
-            inputs[name] = x if columns is None else in_columns(x, columns, str(name))
+            inputs[name] = (
+                x if columns is None else in_columns(x, columns_of(x), columns, str(name))
+            )
             targets[name] = y
         if not inputs:
             raise UserError("none of these clients has an example")
-        first, *others = inputs
-        for name in others:
-            check_same_encoding(clients[name][0], clients[first][0], str(name))
+        whole = joined_description({str(name): description_of(clients[name]) for name in inputs})
         x_parts = _matched(inputs, "x")
         y_parts = _matched(targets, "y")
         for name in inputs:
             _check(name, x_parts[name], y_parts[name])
-        encoded = Encoded.joined([origin_of(x).encoded for x in inputs.values()])
-        names = columns_of(inputs[first]) if encoded else _first_names(inputs)
+        encoded = whole.encoded if columns is None or tuple(columns) == whole.columns else None
+        names = whole.columns if encoded else _first_names(inputs)
         sizes = [len(part) for part in y_parts.values()]
         return cls(
             np.concatenate([*x_parts.values()]),
@@ -148,6 +180,8 @@ class ClientData:
             columns=tuple(columns or names),
             targets=_first_names(targets),
             encoded=encoded,
+            groups=whole.groups,
+            format=whole.format,
         )
 
     @classmethod
@@ -185,7 +219,7 @@ class ClientData:
     @property
     def examples(self) -> Examples:
         """The inputs and targets, as ``Task.dataset`` and ``Task.test`` must return them."""
-        return Examples(self.x, self.y)
+        return described(self.x, self.y, self._description)
 
     @property
     def encoding(self) -> Encoding | None:
@@ -274,6 +308,16 @@ def doubts_about_empty(clients: Sequence[str]) -> list[str]:
     if len(clients) == 1:
         return [f"1 client without examples is left out: {names}"]
     return [f"{len(clients):,} clients without examples are left out: {names}"]
+
+
+def _one_for_each(values: ArrayLike, count: int, name: str) -> NDArray[Any]:
+    array = np.asarray(values)
+    if array.shape != (count,):
+        raise UserError(
+            f"{name}= must have one value for each of the {count:,} examples. To name a table's "
+            f"column, give the reader {name[:-1]}=."
+        )
+    return array
 
 
 def _is_empty(values: Any) -> bool:

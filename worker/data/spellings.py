@@ -1,13 +1,16 @@
-"""Finds the spellings of one word, such as ``M`` and ``m``."""
+"""Finds the spellings of one word, such as ``M`` and ``m``, and sorts words."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal
 
-from fluffle.worker.data.declared import in_class_order
+#: The order of classes whose names are numbers: 1, 2, 10 by value, and 1, 10, 2 as text.
+ClassOrder = Literal["value", "text"]
 
+_NUMBER = re.compile(r"[-+]?[0-9]+([.][0-9]+)?")
 #: The largest number of characters in a number.
 _LONGEST = 100
 
@@ -43,3 +46,16 @@ def places_among(words: Iterable[str], categories: Sequence[str]) -> list[int | 
         form = alike(category)
         similar[form] = None if form in similar else place
     return [exact.get(word, similar.get(alike(word))) for word in words]
+
+
+def in_class_order(names: Iterable[str], order: ClassOrder = "value") -> tuple[str, ...]:
+    """Returns the sorted names of classes."""
+    names = sorted(names)
+    if order == "value" and are_numbers(names):
+        names.sort(key=float)
+    return tuple(names)
+
+
+def are_numbers(names: Iterable[str]) -> bool:
+    """Returns whether each name is a plain number."""
+    return all(map(_NUMBER.fullmatch, names))

@@ -49,7 +49,7 @@ class EncodingRequest:
     @cached_property
     def given(self) -> Encoding | None:
         """The encoding that ``like`` names. Raises: UserError."""
-        return None if self.like is None else _encoding_in(self.like)
+        return None if self.like is None else encoding_in(self.like)
 
     def features(self, listed: Sequence[str] | None) -> Sequence[str] | None:
         """Returns the features that the user has chosen, if any. Raises: UserError."""
@@ -227,11 +227,13 @@ def _is_number(value: Any) -> bool:
     return is_real and abs(float(value)) <= _LARGEST
 
 
-def _encoding_in(like: object) -> Encoding:
+def encoding_in(like: object) -> Encoding:
+    """Returns the encoding that ``like=`` names. Raises: UserError."""
     if isinstance(like, Encoding):
         return like
     if isinstance(like, ClientData) and like.columns:
-        return like.encoding or plain_encoding(like.columns).with_classes(like.classes)
+        encoding = like.encoding or Encoding.plain(like.columns).with_classes(like.classes)
+        return encoding.with_format(like.format)
     if not isinstance(like, str | Path):
         raise UserError(
             "like= must be a table that a reader has returned, its encoding, or a file such as "
@@ -245,8 +247,3 @@ def _encoding_in(like: object) -> Encoding:
         first = error.errors()[0]
         said = printable(" ".join([*map(str, first["loc"]), first["msg"]]), 200)
         raise UserError(f"{like} is not an encoding such as model.encoding.json: {said}") from None
-
-
-def plain_encoding(columns: Sequence[str]) -> Encoding:
-    """Returns the encoding that takes these columns of numbers as they are."""
-    return Encoding(columns=tuple(ColumnEncoding(name=name) for name in columns))

@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.encoding import MAX_CATEGORIES, ColumnEncoding
+from fluffle.worker.data.context import check_may_learn
 from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
-from fluffle.worker.data.same_encoding import check_may_learn
 from fluffle.worker.files import cells
 from fluffle.worker.files.understood import several, some
 

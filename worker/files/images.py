@@ -13,7 +13,8 @@ import numpy as np
 from fluffle.base.errors import needs
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import ClientData, doubts_about_empty
-from fluffle.worker.data.declared import ClassOrder, check_class_order, numbered
+from fluffle.worker.data.declared import check_class_order, numbered
+from fluffle.worker.data.spellings import ClassOrder
 from fluffle.worker.files.folders import (
     Patterns,
     check_clients,

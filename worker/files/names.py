@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.data.declared import PART
+from fluffle.worker.data.earlier import PART
 from fluffle.worker.data.spellings import alike
 from fluffle.worker.files import cells
 from fluffle.worker.files.understood import several

@@ -20,9 +20,11 @@ from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.provenance import ExampleFacts
 from fluffle.worker.data import readings
+from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.context import is_made_up
 from fluffle.worker.data.facts import facts_of
-from fluffle.worker.data.same_encoding import is_made_up
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.files.earlier import arguments_of
 
 _log = logging.getLogger(__name__)
@@ -59,6 +61,7 @@ def remembered(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
         is_chosen = given.get("classes") is not None or "class_order" in given
         has_newer_order = not is_chosen and list(data.classes) != sorted(data.classes)
         readings.record(path, choice, _facts_of(data), data.understood, has_newer_order)
+        JOURNAL.add(str(path), len(data.y), description_of(data.examples))
         return data
 
     return read_as_before

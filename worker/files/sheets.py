@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.declared import ClassOrder, check_class_order
+from fluffle.worker.data.declared import check_class_order
+from fluffle.worker.data.spellings import ClassOrder
 
 DELIMITERS = (",", ";", "\t", "|")
 #: The largest number of records above the table, such as a title and comments.

@@ -15,11 +15,16 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import needs
 from fluffle.schemas import UserError
+from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData, doubts_about_empty
-from fluffle.worker.data.declared import PART, ClassOrder, check_declared, numbered
-from fluffle.worker.data.origins import checksum_of
+from fluffle.worker.data.context import check_declared, is_made_up
+from fluffle.worker.data.declared import numbered
+from fluffle.worker.data.description import checksum_of
+from fluffle.worker.data.earlier import PART
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.raw_table import Encoded
-from fluffle.worker.data.same_encoding import is_made_up
+from fluffle.worker.data.spellings import ClassOrder
+from fluffle.worker.data.summaries import doubts_about_clients
 from fluffle.worker.files.dropping import to_drop
 from fluffle.worker.files.encoding_request import (
     Categories,
@@ -280,7 +285,9 @@ def read_frame(
         from fluffle.worker.files.frame_sheet import SOURCE, frame_sheet
     name = Path(SOURCE)
     source = _Source(name, Choice([name], [], []), client)
-    return _read(source, wanted, request, lambda _: frame_sheet(frame))
+    data = _read(source, wanted, request, lambda _: frame_sheet(frame))
+    JOURNAL.add(f"{SOURCE} of {len(data.y):,} rows", len(data.y), description_of(data.examples))
+    return data
 
 
 class _Source(NamedTuple):
@@ -472,7 +479,9 @@ def _read(
     if encoded is not None:
         about_columns = [*_doubts_about_encoding(encoded, path), *about_columns]
         data = replace(data, x=encoded.table.inputs(encoded.encoding), encoded=encoded)
-    doubts = shortened([*about_columns, *reading.doubts, *_copies(reading.parts)])
+    data = replace(data, columns=encoded.encoding.inputs if encoded else tuple(features))
+    about_clients = doubts_about_clients(description_of(data.examples), data.x, data.owners)
+    doubts = shortened([*about_columns, *reading.doubts, *_copies(reading.parts), *about_clients])
     facts = [several(len(reading.parts), "file")] if path.is_dir() else []
     facts += _facts(wanted, features, data, units)
     facts += facts_about(encoded) if encoded else ()
@@ -481,7 +490,6 @@ def _read(
         understood=line(path.resolve().name, [*facts, *doubts], left_out) if is_real else "",
         doubts=doubts,
         checksum=None if encoded else checksum_of(data.x),
-        columns=encoded.encoding.inputs if encoded else tuple(features),
         missing=tuple(
             (name, count)
             for name in (*features, *wanted.targets)

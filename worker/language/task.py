@@ -21,9 +21,9 @@ from fluffle.plugins.code_files import GIVEN
 from fluffle.plugins.plain_code import plain
 from fluffle.schemas import UserError
 from fluffle.schemas.provenance import DataDescription
-from fluffle.worker.data.origins import Origin, note
+from fluffle.worker.data.description import Description, described
+from fluffle.worker.data.earlier import remember
 from fluffle.worker.data.partitions import BY_LABEL
-from fluffle.worker.data.structure import Examples
 from fluffle.worker.language.base import Base, padding_of
 from fluffle.worker.language.columns import Columns, columns_in
 from fluffle.worker.language.corpus import GROUP, Reader, Texts
@@ -199,10 +199,14 @@ class LanguageTask(TorchTask, label=GROUP):
             texts: Texts = getattr(self, part)()
             data = texts.data
             y: NDArray[Any] = data.y.copy()
-            note(Origin(texts.understood, data.classes, has_doubts=texts.has_doubts), y)
+            about = Description(
+                line=texts.understood, classes=data.classes, has_doubts=texts.has_doubts
+            )
             if data.owners is not None:  # in another process, the array has lost its names
-                note(Origin(clients=data.clients), data.owners)
-            self._parts[part] = Part(Examples(data.x, y), texts, data.owners, data.clients, texts)
+                remember(Description(clients=data.clients), owners=data.owners)
+            self._parts[part] = Part(
+                described(data.x, y, about), texts, data.owners, data.clients, texts
+            )
         return super()._returned(part)
 
 

@@ -11,7 +11,7 @@ from fluffle.base.saved import saved
 from fluffle.base.tracebacks import show_once
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
-from fluffle.worker.data.declared import among_sites
+from fluffle.worker.data.context import reading
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.answers import failed_update, initial_update
@@ -142,7 +142,7 @@ class EvaluatorService(Service):
         turn = Assignment.to_initialise(model.run, model.plan)
         answer: Message
         try:
-            with among_sites(model.plan.residents is not None):
+            with reading(among_sites=model.plan.residents is not None):
                 weights = self._trainers.of(model.plan).initial()
             answer = initial_update(turn, self._id, weights)
         except BaseException as error:  # after a few failures the aggregator gives up
@@ -158,7 +158,7 @@ class EvaluatorService(Service):
         """
         started = time.perf_counter()
         try:
-            with among_sites(model.plan.residents is not None):
+            with reading(among_sites=model.plan.residents is not None):
                 metrics, examples = measured(model, self._trainers.of(model.plan), self._states)
             seconds = time.perf_counter() - started
             evaluation = evaluation_of(model, self._id, metrics, examples, seconds)

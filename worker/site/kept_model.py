@@ -26,7 +26,7 @@ from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
 from fluffle.schemas.encoding import ENCODING_SUFFIX
 from fluffle.schemas.tensors import model_groups
 from fluffle.worker.data.declared import names_of
-from fluffle.worker.data.origins import any_is_encoded
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.engines.model_files import saves_trained
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.site.comparison import Comparison
@@ -134,7 +134,7 @@ class KeptModel:
 
     def _write_encoding(self, task: Task) -> None:
         # The check spares other tasks a further reading of their data.
-        encoding = encoding_at_site(task, "dataset") if any_is_encoded() else None
+        encoding = encoding_at_site(task, "dataset") if JOURNAL.has_tables else None
         if encoding is not None:
             replace_file(self.folder / f"model{ENCODING_SUFFIX}", encoding.as_json())
 

@@ -31,16 +31,14 @@ from fluffle.schemas.statistics import (
     Statistics,
 )
 from fluffle.worker.aliases import Nested
+from fluffle.worker.data.alignment import description_of, encoded_of
 from fluffle.worker.data.declared import columns_of, names_of
-from fluffle.worker.data.origins import origin_of
 from fluffle.worker.data.raw_table import Encoded, Rule
-from fluffle.worker.data.same_encoding import encoded_of
 from fluffle.worker.data.structure import (
     are_measured,
     count_of,
     is_structured,
     labels_of,
-    leaves,
     named_leaves,
 )
 from fluffle.worker.site.policy import SharedStatistics
@@ -115,15 +113,17 @@ def statistics_of(
     has_items = isinstance(task, TorchTask) and part_read(task, "dataset").items is not None
     if has_items or isinstance(task, StreamedTask):
         raise Withheld("statistics need arrays from dataset(), not a stream or a Dataset")
-    x, y = examples_of(task, "dataset")
+    x, y = training = examples_of(task, "dataset")
+    description = description_of(training)
     labels = _class_labels(task, y)
-    encoded = encoded_of(x)
-    found = [*(_raw_columns(encoded) if encoded else _columns(x, "x", names_of(task.columns)))]
+    encoded = encoded_of(training)
+    names = names_of(task.columns) or description.columns or None
+    found = [*(_raw_columns(encoded) if encoded else _columns(x, "x", names))]
     if labels is None:
         found += _columns(y, "y", None)
     if len(found) > MAX_COLUMNS:
         raise Withheld(f"the data have more than {MAX_COLUMNS:,} columns")
-    left_out = dict(origin_of(next(leaves(y))).missing)
+    left_out = dict(description.missing)
     noise = _Noise(allowed, _key(secret, allowed, found, labels, left_out))
     examples = noise.count(count_of(y), "examples")
     if examples is None:

@@ -7,8 +7,9 @@ import time
 
 from fluffle.base.errors import contained, describe
 from fluffle.schemas.statistics import Statistics, StatisticsRequest
-from fluffle.worker.data.declared import among_sites
-from fluffle.worker.data.same_encoding import encoded_of, for_statistics
+from fluffle.worker.data.alignment import encoded_of
+from fluffle.worker.data.context import reading
+from fluffle.worker.data.raw_table import RawTable
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.statistics import Withheld, statistics_of
 from fluffle.worker.site.task_choice import TaskChoice
@@ -57,11 +58,12 @@ def _statistics(
     plan = request.plan_with_task()
     try:
         tasks.choose(plan)
-        with for_statistics() as unfinished:
+        unfinished: list[RawTable] = []
+        with reading(unfinished=unfinished):
             task = open_data(tasks.own_plan(plan))
-            with among_sites():
-                x, _ = trying(task, lambda: examples_of(task, "dataset"))
-        if unfinished and encoded_of(x) is None:
+            with reading(among_sites=True):
+                examples = trying(task, lambda: examples_of(task, "dataset"))
+        if unfinished and encoded_of(examples) is None:
             raise Withheld(
                 "to find the encoding, dataset() must return the examples of a reader, or of their "
                 "split(), without a change"

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import FIRST_RELEASE, DataDescription, ExampleFacts
-from fluffle.worker.data.declared import columns_of, names_of
+from fluffle.worker.data.alignment import description_of
+from fluffle.worker.data.context import reading
+from fluffle.worker.data.declared import names_of
+from fluffle.worker.data.earlier import owner_of
 from fluffle.worker.data.facts import facts_of
-from fluffle.worker.data.origins import origin_of
 from fluffle.worker.data.readings import Reading, readings_of_run
-from fluffle.worker.data.same_encoding import at_site, encoding_of, is_as_read, making_up_tables
-from fluffle.worker.data.structure import Examples, is_structured, leaves
+from fluffle.worker.data.structure import Examples, is_structured
+from fluffle.worker.data.summaries import summarised
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 
@@ -28,11 +31,11 @@ def describe(task: Task, earlier: DataDescription) -> DataDescription:
     if isinstance(task, StreamedTask):  # dataset() returns only the beginning of a stream
         parts.remove("dataset")
     examples = {part: task._read[part] for part in parts if part in task._read}
-    arrays = [array for pair in examples.values() for half in pair for array in leaves(half)]
-    readings = readings_of_run([line for array in arrays if (line := origin_of(array).line)])
+    lines = [description_of(pair).line for pair in examples.values()]
+    readings = readings_of_run([*filter(None, lines)])
     if earlier.read_as == FIRST_RELEASE and not earlier.files:
         _check_order_of_classes(readings)
-    files = {name: reading.facts for name, reading in readings.items()}
+    files = {name: one.facts for name, one in readings.items()}
     return DataDescription(
         read_as=earlier.read_as,
         files=files,
@@ -50,32 +53,23 @@ def _facts_of_part(
     x, y = examples
     has_owners = part == "dataset" and task.partition.kind == "natural"
     facts = facts_of(x, y, task.owners() if has_owners else None)
-    lines = {origin_of(x).line, origin_of(y).line}
-    sources = [reading.facts for reading in readings if reading.line in lines]
-    # An array loses its origin if the task scales it. Its columns are then those of the file from
-    # which its targets come, if their number fits.
+    own = description_of(examples)
+    # Inputs that the task has scaled have the columns of the targets' file, if their number fits.
     width = () if is_structured(x) else getattr(x, "shape", ())[-1:]
-    of_frame = tuple(map(str, getattr(x, "columns", ())))
-    known = [of_frame, origin_of(x).columns, *(source.columns for source in sources)]
-    columns = next((names for names in known if (len(names),) == width), ())
-    names = {
-        "columns": names_of(task.columns) or columns,
-        "classes": _classes(task, examples),
-        "units": origin_of(x).units,
-    }
-    are_as_read = is_as_read(x) and columns_of(x) == names["columns"]
-    encoding = _encoding(task, examples)
-    facts = facts.model_copy(update=names | {"encoding": encoding, "are_as_read": are_as_read})
-    return facts.model_copy(update=task._fluffle_facts(part))
-
-
-def _classes(task: Task, examples: Examples) -> tuple[str, ...]:
-    return names_of(task.classes) or origin_of(examples.y).classes
-
-
-def _encoding(task: Task, examples: Examples) -> Encoding | None:
-    encoding = encoding_of(examples.x)
-    return None if encoding is None else encoding.with_classes(_classes(task, examples))
+    known = [own.columns, *(one.facts.columns for one in readings if one.line == own.line)]
+    fitting = next((names for names in known if (len(names),) == width), ())
+    columns = names_of(task.columns) or fitting
+    classes = names_of(task.classes) or own.classes or ()
+    found: dict[str, Any] = {"columns": columns, "classes": classes, "units": own.units or ()}
+    if own.columns and (own.gives(x) or own.gives(owner_of(x))):
+        summaries = summarised(own, x).summaries if part == "dataset" else {}
+        found |= {
+            "encoding": own.encoding and own.encoding.with_classes(classes),
+            "are_as_read": own.encoding is None and own.columns == columns,
+            "format": own.format,
+            "summaries": {name: one for name, one in summaries.items() if one.deviation},
+        }
+    return facts.model_copy(update=found | task._fluffle_facts(part))
 
 
 def encoding_at_site(task: Task, part: str) -> Encoding | None:
@@ -84,8 +78,8 @@ def encoding_at_site(task: Task, part: str) -> Encoding | None:
 
     part: the method that returns examples here, such as "test".
     """
-    with suppress(Exception), at_site():  # a model is saved without its data, too
-        return _encoding(task, examples_of(task, part))
+    with suppress(Exception), reading(at_site=True):  # a model is saved without its data, too
+        return _facts_of_part(task, part, examples_of(task, part), []).table_encoding
     return None
 
 
@@ -93,10 +87,10 @@ def facts_without_sites(plan: Plan) -> ExampleFacts:
     """Returns what the inputs of a run with sites mean, on a machine that may have no examples.
     Only the names and the encoding in the result are real. Raises: UserError.
     """
-    with at_site(), suppress(Exception):
+    with reading(at_site=True), suppress(Exception):
         task = load_task(plan)
         return _facts_of_part(task, "test", examples_of(task, "test"), [])
-    with at_site(), making_up_tables():
+    with reading(at_site=True, without_files=True):
         own = load_task(plan, is_shared=False)  # a task keeps the rows that it has read
         return trying(own, lambda: _facts_of_part(own, "dataset", examples_of(own, "dataset"), []))
 
@@ -105,8 +99,8 @@ def _check_order_of_classes(readings: dict[str, Reading]) -> None:
     """Raises: UserError if a script has read its files before it continued a run of release 0.1.0,
     and the classes therefore have other numbers than in the run.
     """
-    for name, reading in readings.items():
-        if reading.has_newer_order:
+    for name, one in readings.items():
+        if one.has_newer_order:
             raise UserError(
                 f"{name}: this run began with release {FIRST_RELEASE}, which numbered the classes "
                 'in another order. To continue the run, read the data with class_order="text".'

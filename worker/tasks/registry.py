@@ -30,8 +30,9 @@ from fluffle.plugins.task_code import is_in_file, task_files
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
-from fluffle.worker.data.declared import among_sites, names_of
-from fluffle.worker.data.origins import tell_of
+from fluffle.worker.data.context import reading
+from fluffle.worker.data.declared import names_of
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.readings import release_in_use, rules_in_use
 from fluffle.worker.data.structure import Examples
 from fluffle.worker.datasets import Progress
@@ -152,7 +153,7 @@ def open_data(plan: Plan) -> Task:
             f"the task of this run, {plan.task.name}, has its own data, but a site must train on "
             "the site's data. Start the site with a task file: --task FILE.py:Class"
         )
-    with among_sites():
+    with reading(among_sites=True):
         task = load_task(plan)
         if isinstance(task, ArrayTask):  # an ArrayTask reads its data itself
             return task
@@ -195,9 +196,9 @@ def load_task(plan: Plan, is_shared: bool = True) -> Task:
         else:
             kind = _class_in_run(name, plan.run, local)
         data = _told[1] or plan.data
-        reading = rules_in_use(), None if kind in TASKS.values() else plan.run
+        rules = rules_in_use(), None if kind in TASKS.values() else plan.run
         load = _load if is_shared else _load.__wrapped__
-        return load(kind, plan.task, plan.partition, plan.task_seed, plan.code, data, reading)
+        return load(kind, plan.task, plan.partition, plan.task_seed, plan.code, data, rules)
 
 
 def local_task(name: str) -> str | None:
@@ -233,9 +234,9 @@ def _load(
     seed: int,
     code: Path | None,
     data: Path | None,
-    reading: tuple[str, RunTask | None],
+    rules: tuple[str, RunTask | None],
 ) -> Task:
-    """reading: only for the cache, because a task keeps the data that it has read by these rules,
+    """rules: only for the cache, because a task keeps the data that it has read by these rules,
     for this run.
     """
     if table.parameters and kind in TASKS.values():
@@ -249,7 +250,7 @@ def _load(
         )
     task = trying(kind, lambda: kind.of(table, partition, seed))
     if issubclass(kind, ArrayTask):  # an ArrayTask's arrays may have no known file
-        tell_of([])
+        JOURNAL.log_lines()
     task.validation_share = table.validation or 0.0
     file = user_code.file_of(kind)
     task.data_dir = data or (file.parent if file.exists() else Path.cwd())

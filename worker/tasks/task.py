@@ -18,26 +18,20 @@ from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import LossOrMetric, Nested
+from fluffle.worker.data.alignment import aligned, description_of, has_names
 from fluffle.worker.data.batches import are_batches, batched, out_of_batches
+from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.declared import (
-    check_same_kind,
-    in_classes,
-    in_columns,
     names_of,
-    renumbered,
-    reordered,
 )
-from fluffle.worker.data.frames import as_float32, column_names, numeric
-from fluffle.worker.data.origins import origin_of, tell_of
+from fluffle.worker.data.description import described
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.partitions import held_out, noisy, partition, tell_of_others
-from fluffle.worker.data.same_encoding import check_same_encoding, warn_if_learnt_from
 from fluffle.worker.data.structure import (
     Examples,
     count_of,
-    is_structured,
     leaves,
     mapped,
-    named_leaves,
 )
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.usable import first_usable_client
@@ -355,49 +349,11 @@ class StreamedTask(Task):
 
 def _as_declared(task: Task, part: str, given: Examples) -> Examples:
     """Returns the examples with the task's classes and columns. Raises: UserError."""
-    source = f"{part}()"
-    columns = names_of(task.columns)
-    classes = names_of(task.classes)
     training = Examples(None, None)
-    arrays = [*leaves(given.x), *leaves(given.y)]
-    have_names = any(column_names(array) or any(origin_of(array)) for array in arrays)
     # Sites must declare their classes, and do not take them from the training data.
-    if part != "dataset" and task.clients and have_names:
+    if part != "dataset" and task.clients and has_names(given):
         training = _training(task, part)
-    check_same_encoding(given.x, training.x, source)
-    warn_if_learnt_from(given.x, training.x, source)
-    check_same_kind(given, training, classes is not None, source)
-    if columns is None or is_structured(given.x):
-        x = _like_training(given.x, training.x, source)
-    else:
-        x = in_columns(given.x, columns, source)
-        if column_names(x):
-            x = as_float32(x, f"{source}: x")
-    y = _like_training(given.y, training.y, source)
-    if is_structured(y):
-        return Examples(x, y)
-    if read_as := origin_of(y).classes:
-        to_learn = origin_of(training.y).classes if classes is None else classes
-        if to_learn:
-            y = renumbered(y, read_as, to_learn, source)
-    if classes is not None:
-        y = in_classes(y, classes, source)
-    return Examples(x, y)
-
-
-def _like_training(values: Nested, training: Nested, source: str) -> Nested:
-    """Returns inputs or targets in which each table has one type of numbers, and the columns in
-    the order of the training data. Raises: UserError.
-    """
-    in_training = dict(named_leaves(training, ""))
-    arrays = [
-        numeric(reordered(array, in_training.get(name), source))
-        for name, array in named_leaves(values, "")
-    ]
-    if all(new is old for new, old in zip(arrays, leaves(values), strict=True)):
-        return values
-    remaining = iter(arrays)
-    return mapped(lambda _: next(remaining), values)
+    return aligned(given, training, names_of(task.columns), names_of(task.classes), f"{part}()")
 
 
 def _training(task: Task, part: str) -> Examples:
@@ -425,19 +381,22 @@ def examples_of(task: Task, part: str) -> Examples:
     part: the name of the method. Raises: UserError if the method did not return examples.
     """
     found = _given(task, part)
-    return found._replace(x=task._noisy) if part == "dataset" and task.partition.noise else found
+    has_noise = part == "dataset" and task.partition.noise
+    return described(task._noisy, found.y, description_of(found)) if has_noise else found
 
 
 def _given(task: Task, part: str) -> Examples:
     """Returns the examples, which are read only once, since a second reading may differ."""
     if part not in task._read:
         found = task._read.setdefault(part, _asked(task, part))
-        tell_of([*leaves(found.x), *leaves(found.y)])
+        JOURNAL.log_lines(description_of(found))
     return task._read[part]
 
 
 def _asked(task: Task, part: str) -> Examples:
     found: Any = task._returned(part)
+    if isinstance(found, ClientData):
+        found = found.examples
     if are_batches(found):
         _check_order(task, part, found)
         again = None if task.sorts_batches else getattr(task, part)
@@ -461,7 +420,7 @@ def _asked(task: Task, part: str) -> Examples:
             else:
                 continue
             raise UserError(f"{part}() returned {what}")
-        return _as_declared(task, part, Examples(*pair))
+        return _as_declared(task, part, found if isinstance(found, Examples) else Examples(*pair))
     kind = "nothing" if found is None else f"a {type(found).__name__}"
     of = f" of {len(found)}" if isinstance(found, tuple) else ""
     raise UserError(f"{part}() returned {kind}{of}. Return Examples(x, y).")

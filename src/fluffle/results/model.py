@@ -197,7 +197,7 @@ def encoding_of_run(folder: Path, plan: Plan, task: Task | None) -> Encoding | N
 
     facts = last_stage(folder).data.of_model
     if facts is not None:
-        return facts.encoding
+        return facts.table_encoding
     return encoding_at_site(task, "test") if task is not None and plan.residents else None
 
 

@@ -15,7 +15,6 @@ from fluffle.results.model import (
 )
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.provenance import ExampleFacts
-from fluffle.worker.files.encoding_request import plain_encoding
 from fluffle.worker.files.inputs import read_inputs
 from fluffle.worker.language.inference import classified, generated
 from fluffle.worker.language.task import LanguageTask
@@ -38,9 +37,7 @@ def predictions(
     facts = last_stage(folder).data.of_model
     if facts is None and plan.residents:
         facts = _facts_of_sites(folder, plan)
-    encoding = None if facts is None else facts.encoding
-    if encoding is None and facts is not None and facts.are_as_read:
-        encoding = plain_encoding(facts.columns)
+    encoding = None if facts is None else facts.table_encoding
     if encoding is None:
         raise UserError(
             f"{folder} does not show how a table becomes the model's inputs. For this, dataset() "

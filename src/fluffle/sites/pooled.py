@@ -9,13 +9,9 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from fluffle.schemas.encoding import ColumnSummary
 from fluffle.schemas.statistics import Column, Statistics
-
-#: A column differs at a site if its mean is this many deviations from that of a typical site,
-#: besides this many standard errors; or if one deviation is this many times the other.
-SHIFT = 1.0
-STANDARD_ERRORS = 3.0
-SPREAD_FACTOR = 3.0
+from fluffle.worker.data.comparison import outliers
 
 
 @dataclass(frozen=True)
@@ -102,7 +98,7 @@ class Pooled:
                 "name. Write columns = […] in the task."
             )
         for column in self.columns:
-            yield from _differences(column)
+            yield from map(str, outliers(column.name, _summaries(column)))
             if 0 < len(column.silent_sites) < len(column.by_site):
                 yield (
                     f"{column.name} is withheld at {', '.join(column.silent_sites)}: it is almost "
@@ -123,35 +119,9 @@ class Pooled:
         return PooledColumn(name, is_target, by_site, missing, spreads)
 
 
-def _differences(column: PooledColumn) -> Iterator[str]:
-    """Compares each site with the site whose mean is the median, which one wrong site is not."""
-    ranked = sorted(column.spreads.items(), key=lambda entry: entry[1].mean)
-    if len(ranked) < 2:
-        return
-    typical_site, typical = ranked[(len(ranked) - 1) // 2]
-    for site, own in ranked:
-        if _differs(own, typical):
-            yield (
-                f"{column.name} differs at {site}: mean {own.mean:g} ± {own.deviation:g}, but "
-                f"{typical.mean:g} ± {typical.deviation:g} at {typical_site}.{_hint(own, typical)}"
-            )
-
-
-def _differs(own: Spread, typical: Spread) -> bool:
-    narrow, wide = sorted((own.deviation, typical.deviation))
-    by_chance = STANDARD_ERRORS / math.sqrt(max(1, min(own.count, typical.count)))
-    is_shifted = abs(own.mean - typical.mean) > (SHIFT + by_chance) * typical.deviation
-    return is_shifted or wide > SPREAD_FACTOR * narrow
-
-
-def _hint(own: Spread, typical: Spread) -> str:
-    """Returns a question about the unit if mean and deviation differ by a similar factor."""
-    factor = own.mean / typical.mean if typical.mean else 0.0
-    if not (factor and typical.deviation):
-        return ""
-    is_scaled = 2 / 3 < own.deviation / typical.deviation / factor < 3 / 2
-    if not is_scaled or 2 / 3 < factor < 3 / 2:
-        return ""
-    rounded = float(f"{max(factor, 1 / factor):.2g}")
-    size = "larger" if factor > 1 else "smaller"
-    return f" The values are about {rounded:g} times {size}: is the unit the same?"
+def _summaries(column: PooledColumn) -> dict[str, ColumnSummary]:
+    found = {site: ColumnSummary(**vars(spread)) for site, spread in column.spreads.items()}
+    for site, one in column.by_site.items():
+        if one.encoded and (words := one.encoded.categories):
+            found[site] = ColumnSummary(count=sum(words.values()), words=words)
+    return found

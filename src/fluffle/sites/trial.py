@@ -31,7 +31,7 @@ from fluffle.schemas.site_metrics import TAKES_SITE_METRICS
 from fluffle.schemas.studies import Study
 from fluffle.schemas.tables.secure import SecureTable, scale_of
 from fluffle.sites.folder import SiteFolder
-from fluffle.worker.data.same_encoding import at_site
+from fluffle.worker.data.context import reading
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import Gate
@@ -45,7 +45,7 @@ from fluffle.worker.tasks.same_task import OtherTask, check_same_task
 _log = logging.getLogger(__name__)
 
 
-@at_site()
+@reading(at_site=True)
 def dry_run(
     site: SiteFolder, policy: SitePolicy, file: Path | None, kept: KeptStudy | None = None
 ) -> list[str]:

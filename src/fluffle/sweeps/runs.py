@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.schemas import UserError
-from fluffle.worker.data.origins import log as of_files
+from fluffle.worker.data.journal import log as of_files
 
 
 @dataclass

@@ -17,7 +17,7 @@ from keras import layers
 from fluffle import Examples, Task, UserError
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.checks.data_warnings import doubt
-from fluffle.worker.data.origins import tell_of
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.task import examples_of
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.tensorflow
 @pytest.fixture
 def said(said: list[str]) -> list[str]:
     """Without what is still to be said of files that earlier tests have read."""
-    tell_of(())
+    JOURNAL.log_lines()
     said.clear()
     return said
 

@@ -14,7 +14,7 @@ from fluffle import ClientData, Examples, Task
 from fluffle.base.logs import installed
 from fluffle.schemas.tables.data import PartitionTable
 from fluffle.sweeps.runs import only_warnings
-from fluffle.worker.data.origins import forget_logged, tell_of
+from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.tasks.task import examples_of
 
 TREES = "trees.csv: 4 rows"
@@ -24,14 +24,14 @@ TREES = "trees.csv: 4 rows"
 def quiet() -> Iterator[None]:
     """As in a new script: nothing was read, and nothing listens until a run begins."""
     with listening():
-        tell_of([])
-    forget_logged()
+        JOURNAL.log_lines()
+    JOURNAL.end_run()
     logger = logging.getLogger("fluffle")
     before = logger.level
     logger.setLevel(logging.WARNING)
     yield
     logger.setLevel(before)
-    forget_logged()
+    JOURNAL.end_run()
 
 
 def read(line: str = TREES) -> ClientData:
@@ -56,7 +56,7 @@ def run_of(make: Any) -> list[str]:
         task = Trees(1, PartitionTable(), 0)
         for part in ("dataset", "test", "dataset"):
             examples_of(task, part)
-    forget_logged()
+    JOURNAL.end_run()
     return lines
 
 
@@ -100,5 +100,5 @@ def test_a_command_says_it_when_a_file_is_read() -> None:
 def test_a_sweep_logs_the_line_and_hides_the_progress_of_its_runs() -> None:
     with listening() as lines, only_warnings():
         logging.getLogger("fluffle.runner.services").info("version 1")
-        tell_of([read().x])
+        read()
     assert lines == [TREES]

@@ -5,15 +5,16 @@ Such a task uses the readers' arrays itself, so Fluffle cannot give its classes 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from fluffle.worker.data.origins import origin_of
+from fluffle.worker.data.alignment import description_of
+from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.comparison import compare, refuse
+from fluffle.worker.data.description import Description
 from fluffle.worker.data.readings import readings_of_run
-from fluffle.worker.data.same_encoding import check_same_encoding
 from fluffle.worker.data.structure import Examples
-from fluffle.worker.files.understood import some
 from fluffle.worker.tasks.arrays import ArrayTask
 
 
@@ -24,32 +25,27 @@ def check_parts(task: ArrayTask, warn: Callable[[str], None]) -> None:
     """
     test = _returned(task.test)
     # Without test(), evaluate() may have read any file.
-    others = {name: reading.facts.classes for name, reading in readings_of_run([]).items()}
+    readings = readings_of_run([]).items()
+    others = {name: Description(classes=one.facts.classes) for name, one in readings}
     if test.y is not None:
-        others = {"test()": origin_of(test.y).classes}
-    if not (origin_of(test.x).line or any(others.values())):
+        others = {"test()": description_of(test)}
+    if not any(own.line or own.classes for own in others.values()):
         return
-    training = _returned(task.dataset)
-    check_same_encoding(test.x, training.x, "test()")
-    classes = origin_of(training.y).classes
+    training = description_of(_returned(task.dataset))
     for source, own in others.items():
-        if _differ(own, classes):
-            warn(
-                f"{source} numbers its classes as {some(own)}, but dataset() as {some(classes)}, "
-                "so the metrics may be wrong. Read it with like=train, or both with the same "
-                "classes=[…]."
-            )
+        found = compare(own, training, source, "dataset()")
+        refuse(found, "encoding")
+        is_same_target = {*(own.classes or ())} & {*(training.classes or ())}
+        for difference in found:
+            if difference.aspect != "classes" or is_same_target:
+                warn(str(difference))
 
 
 def _returned(method: Callable[[], Any]) -> Examples:
     """Returns the arrays as the task's own code gets them; None for each if there are none."""
     with suppress(Exception):  # whoever needs these examples gets the error
         found = method()
+        if isinstance(found, ClientData | Examples):
+            return found.examples if isinstance(found, ClientData) else found
         return Examples(found.x, found.y) if hasattr(found, "y") else Examples(*found)
     return Examples(None, None)
-
-
-def _differ(own: Sequence[str], classes: Sequence[str]) -> bool:
-    """Returns whether both have a class, but at different places."""
-    number_of = {name: number for number, name in enumerate(classes)}
-    return any(number_of.get(name, number) != number for number, name in enumerate(own))

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Leaf, Nested
+from fluffle.worker.aliases import Leaf
+from fluffle.worker.data import earlier
+from fluffle.worker.data.alignment import description_of, in_order_of, joined_description
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.declared import columns_of, reordered
-from fluffle.worker.data.origins import Origin, note, origin_of
-from fluffle.worker.data.raw_table import Encoded
-from fluffle.worker.data.same_encoding import check_same_encoding
+from fluffle.worker.data.comparison import compare, refuse
+from fluffle.worker.data.description import Described, Description, described
 from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
+from fluffle.worker.data.summaries import doubts_about_clients
+from fluffle.worker.files.understood import line, shortened
 from fluffle.worker.tasks.torch.labels import Place, is_of_hugging_face, labels_of_items
 
 
@@ -55,6 +56,9 @@ def _part_of(data: Any, source: str, label: Place | None) -> Part:
 
     if isinstance(data, ClientData):
         return Part(data.examples, owners=data.owners, clients=data.clients)
+    if isinstance(data, Described):
+        arrays = mapped(_array, data.x), mapped(_array, data.y)
+        return Part(described(*arrays, description_of(data)))
     if isinstance(data, DataLoader):
         raise UserError(
             f"{source} is a DataLoader, but each client makes its own batches. Pass the loader's "
@@ -100,7 +104,9 @@ def with_tensors(items: Any) -> Any:
 def clients_of(data: Any) -> tuple[str, ...]:
     """Returns the names of the clients that these data have, without reading an example."""
     if isinstance(data, ClientData):
-        return data.clients
+        # A split by groups may have held out all examples of a client.
+        present = set() if data.owners is None else {*np.unique(data.owners)}
+        return tuple(name for number, name in enumerate(data.clients) if number in present)
     return tuple(name for name, own in _by_client(data).items() if not _is_empty(own))
 
 
@@ -199,45 +205,35 @@ def _joined(parts: Mapping[str, Part], source: str) -> Part:
     if 0 < len(datasets) < len(parts):
         raise UserError(f"{source}: give each client a Dataset, or each client a pair (x, y)")
     first = next(iter(parts.values())).examples
-    for name, part in parts.items():
-        check_same_encoding(part.examples.x, first.x, f"{source}[{name!r}]")
+    each = {name: description_of(part.examples) for name, part in parts.items()}
+    whole = replace(joined_description(each), classes=_common_classes(each))
     try:
-        alike = [_like(first, one.examples, f"{source}[{name!r}]") for name, one in parts.items()]
-        examples = mapped(lambda *arrays: np.concatenate(arrays), *alike)
+        alike = [
+            in_order_of(one.examples, first, f"{source}[{name!r}]")._asdict()
+            for name, one in parts.items()
+        ]
+        x, y = mapped(lambda *arrays: np.concatenate(arrays), *alike).values()
     except UserError:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"{source}: the clients' examples differ in shape ({error})") from None
-    encoded = Encoded.joined([origin_of(part.examples.x).encoded for part in parts.values()])
-    note(Origin(columns=columns_of(first.x), encoded=encoded), examples["x"])
-    note(Origin(classes=_common_classes(parts, source), columns=columns_of(first.y)), examples["y"])
     sizes = [count_of(part.examples.y) for part in parts.values()]
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
-    note(Origin(clients=tuple(parts)), owners)
-    joined = Part(Examples(**examples), owners=owners, clients=tuple(parts))
+    earlier.remember(whole, owners=owners)
+    if doubts := shortened(doubts_about_clients(whole, x, owners)):
+        whole = replace(whole, line=line(source, doubts), has_doubts=True)
+    joined = Part(described(x, y, whole), owners=owners, clients=tuple(parts))
     if not datasets:
         return replace(joined, is_of_tensors=all(one.is_of_tensors for one in parts.values()))
     positions = Examples(np.arange(len(owners)), joined.examples.y)
     return replace(joined, examples=positions, items=ConcatDataset(datasets))
 
 
-def _common_classes(parts: Mapping[str, Part], source: str) -> tuple[str, ...]:
-    """Returns the names of the classes, or (). Raises: UserError if clients number them
-    differently, as happens when each file is read by itself and one lacks a class.
+def _common_classes(each: Mapping[str, Description]) -> tuple[str, ...] | None:
+    """Returns the names of the classes. Raises: UserError if clients number them differently, as
+    happens when each file is read by itself and one lacks a class.
     """
-    known = {name: origin_of(part.examples.y).classes for name, part in parts.items()}
-    fullest = max(known, key=lambda name: len(known[name]))
-    for name, classes in known.items():
-        if classes != known[fullest][: len(classes)]:
-            raise UserError(
-                f"{source}: {name} numbers its classes as {', '.join(classes)}, but {fullest} as "
-                f"{', '.join(known[fullest])}. Read all files with the same classes=[…]."
-            )
-    return known[fullest]
-
-
-def _like(first: Examples, own: Examples, source: str) -> Nested:
-    """Returns a client's examples with the columns in the order of the first client. Raises:
-    UserError if they have other columns.
-    """
-    return mapped(partial(reordered, source=source), own._asdict(), first._asdict())
+    fullest = max(each, key=lambda name: len(each[name].classes or ()))
+    for name, own in each.items():
+        refuse(compare(own, each[fullest], name, fullest), "classes")
+    return each[fullest].classes or None

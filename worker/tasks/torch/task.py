@@ -24,7 +24,8 @@ from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import Nested, Tensor
-from fluffle.worker.data.origins import Origin, note
+from fluffle.worker.data.description import Description
+from fluffle.worker.data.earlier import remember
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
 from fluffle.worker.tasks.torch.description import described, is_module
@@ -318,7 +319,7 @@ def torch_task(
     own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}
     if owners is not None:
         names, numbers = np.unique(np.asarray(owners), return_inverse=True)
-        note(Origin(clients=tuple(map(str, names))), numbers)
+        remember(Description(clients=tuple(map(str, names))), owners=numbers)
         own |= {"owners": lambda self: numbers, "test_owners": lambda self: None}
         own |= {"is_natural": False, "clients_of_data": len(names)}
     elif clients := clients_of(train):

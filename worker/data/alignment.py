@@ -1,0 +1,173 @@
+"""Gives examples the columns and the class numbers of the task, or of the training examples."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from fluffle.schemas import UserError
+from fluffle.worker.aliases import Leaf, Nested
+from fluffle.worker.data import earlier
+from fluffle.worker.data.comparison import compare, refuse
+from fluffle.worker.data.context import check_may_learn
+from fluffle.worker.data.declared import columns_of, in_classes, in_columns, renumbered
+from fluffle.worker.data.description import Described, Description, described
+from fluffle.worker.data.frames import (
+    as_float32,
+    column_names,
+    columns_at,
+    differences,
+    matching_places,
+    numeric,
+)
+from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.structure import Examples, is_structured, leaves, mapped, named_leaves
+
+_log = logging.getLogger(__name__)
+
+TRAINING = "the training data"
+
+
+def description_of(examples: tuple[Nested, Nested]) -> Description:
+    """Returns what is known about a pair (x, y)."""
+    if isinstance(examples, Described) and examples.description is not None:
+        return examples.description
+    x, y = examples
+    return replace(earlier.of_arrays(x, y), columns=columns_of(x), targets=columns_of(y))
+
+
+def has_names(examples: Examples) -> bool:
+    """Returns whether anything is known by which these examples can be matched with others."""
+    own = description_of(examples)
+    arrays = [*leaves(examples.x), *leaves(examples.y)]
+    return any([own.line, own.columns, own.targets, own.classes, *map(columns_of, arrays)])
+
+
+def encoded_of(examples: Examples) -> Encoded | None:
+    """Returns the table from which a reader has encoded exactly these inputs, if there is one."""
+    own = description_of(examples)
+    return own.encoded if own.encoded and own.gives(examples.x) else None
+
+
+def aligned(
+    given: Examples,
+    training: Examples,
+    columns: tuple[str, ...] | None,
+    classes: tuple[str, ...] | None,
+    source: str,
+) -> Examples:
+    """Returns described examples that mean the same as the training examples. Raises: UserError.
+
+    training: (None, None) if there are none. columns, classes: those that the task declares.
+    """
+    own = description_of(given)
+    other = description_of(training)
+    found = compare(own, other, source, TRAINING)
+    _check_learning(own, other, source)
+    refuse(found, "encoding", "units")
+    if classes is None:
+        refuse(found, "target")
+    if columns is None or is_structured(given.x):
+        x, y = in_order_of(given, training, source)
+        names = own.columns if x is given.x else other.columns
+    else:
+        x = in_columns(given.x, own.columns, columns, source)
+        names = own.columns if x is given.x else columns
+        x = as_float32(x, f"{source}: x") if column_names(x) else x
+        y = in_order_of(described(None, given.y, replace(own, columns=())), training, source).y
+    x, y = _numeric(x), _numeric(y)
+    to_learn = classes or other.classes
+    if own.classes and to_learn and not is_structured(y):
+        y = renumbered(y, own.classes, to_learn, source)
+        own = replace(own, classes=to_learn)
+    if classes is not None and not is_structured(y):
+        y = in_classes(y, classes, source)
+    return described(x, y, replace(own, columns=names))
+
+
+def _check_learning(own: Description, training: Description, source: str) -> None:
+    if own.table is None:
+        return
+    check_may_learn(own.table, source)  # a task's file may have read it when it was imported
+    if own.table is training.table and own.table.learns:
+        _log.warning(
+            "The encoding comes from a table that includes the examples of %s. To take it only "
+            "from the training examples, divide the table with split().",
+            source,
+        )
+
+
+def joined_description(parts: Mapping[str, Description]) -> Description:
+    """Returns the description of several clients' examples, one after the other, in the columns of
+    the first. Raises: UserError if they have different encodings, or only some have groups.
+    """
+    first_name, first = next(iter(parts.items()))
+    for name, own in parts.items():
+        if own.table is not None:
+            check_may_learn(own.table, name)
+        refuse(compare(own, first, name, first_name), "encoding")
+        if (own.groups is None) != (first.groups is None):
+            raise UserError(f"only one of {first_name} and {name} has groups. Give both group=.")
+    encoded = Encoded.joined([own.encoded for own in parts.values()])
+    groups = [own.groups.astype(np.str_) for own in parts.values() if own.groups is not None]
+    return Description(
+        columns=first.columns,
+        encoding=encoded.encoding if encoded else None,
+        table=encoded.table if encoded else None,
+        format=first.format,
+        targets=first.targets,
+        clients=tuple(parts),
+        groups=np.concatenate(groups) if groups else None,
+        division=first.division,
+    )
+
+
+def in_order_of(given: Examples, training: Examples, source: str) -> Examples:
+    """Returns the examples with the training examples' order of columns. Raises: UserError."""
+    own = description_of(given)
+    other = description_of(training)
+    are_listed = own.columns_are_listed or other.columns_are_listed
+    x = _reordered(given.x, own.columns, other.columns, are_listed, source)
+    are_listed = own.targets_are_listed or other.targets_are_listed
+    y = _reordered(given.y, own.targets, other.targets, are_listed, source)
+    return Examples(_each_reordered(x, training.x, source), _each_reordered(y, training.y, source))
+
+
+def _each_reordered(values: Nested, training: Nested, source: str) -> Nested:
+    """For a model with several inputs or outputs, each of which may be a table."""
+    if not is_structured(values):
+        return values
+    in_training = dict(named_leaves(training, ""))
+    arrays = [
+        in_order_of(Examples(array, None), Examples(in_training.get(name), None), source).x
+        for name, array in named_leaves(values, "")
+    ]
+    return _with_leaves(values, arrays)
+
+
+def _reordered(
+    table: Leaf, names: Sequence[str], wanted: Sequence[str], are_listed: bool, source: str
+) -> Leaf:
+    if not (names and wanted) or (are_listed and {*names} != {*wanted}):
+        return table
+    places = matching_places(names, wanted, source, "dataset()")
+    if places is None:
+        how = "Read all files with the same features=[…]."
+        if hasattr(table, "reindex"):
+            how = "Use x_test.reindex(columns=x_train.columns, fill_value=0)."
+        raise UserError(f"{source} {differences(names, wanted)}, unlike the training data. {how}")
+    return columns_at(table, places)
+
+
+def _numeric(values: Nested) -> Nested:
+    return _with_leaves(values, [*map(numeric, leaves(values))])
+
+
+def _with_leaves(values: Nested, arrays: list[Leaf]) -> Nested:
+    if all(new is old for new, old in zip(arrays, leaves(values), strict=True)):
+        return values
+    remaining = iter(arrays)
+    return mapped(lambda _: next(remaining), values)

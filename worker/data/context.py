@@ -1,0 +1,80 @@
+"""Where a task reads its data, and what a reader may therefore take from a file.
+
+Users call readers as plain functions, so one context variable leads to this value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fluffle.schemas import UserError
+from fluffle.worker.data.raw_table import RawTable
+
+
+class ReadingContext(NamedTuple):
+    """The default is a simulation, in which one process sees all data."""
+
+    #: An encoding may take no values from the examples.
+    at_site: bool = False
+    #: The task must also name its classes and columns.
+    among_sites: bool = False
+    #: While a site computes statistics: gets the tables whose encoding still lacks values.
+    unfinished: list[RawTable] | None = None
+    #: An organiser looks for the encoding of the sites, and has none of their files.
+    without_files: bool = False
+
+
+_ALONE = ReadingContext()
+_CONTEXT = ContextVar("reading", default=_ALONE)
+
+
+@contextmanager
+def reading(**changes: Any) -> Iterator[None]:
+    """Inside this context, these fields of ``ReadingContext`` have other values."""
+    token = _CONTEXT.set(_CONTEXT.get()._replace(**changes))
+    try:
+        yield
+    finally:
+        _CONTEXT.reset(token)
+
+
+def is_made_up(path: Path) -> bool:
+    """Returns whether a reader must make up the rows of this file."""
+    return _CONTEXT.get().without_files and not path.exists()
+
+
+def check_declared(what: str, example: str, given: object, source: object) -> None:
+    """Raises: UserError if the task of a site does not name its classes or columns.
+
+    what: "classes" or "columns". given: the names in the task, or None.
+    """
+    if given is None and _CONTEXT.get().among_sites:
+        raise UserError(
+            f"{source}: all sites must have the same {what} in the same order. Their files can "
+            f"differ, so write {example} into the task file of every site."
+        )
+
+
+def check_may_learn(table: RawTable, source: object) -> None:
+    """Raises: UserError if these rows cannot give the values that their encoding lacks."""
+    if not table.learns:
+        return
+    context = _CONTEXT.get()
+    if context.unfinished is not None:
+        context.unfinished.append(table)
+    elif context.at_site or context.among_sites:
+        arguments = dict.fromkeys(f"{name}=" for rule in table.rules for name in rule.to_learn)
+        raise UserError(
+            f"{source}: all sites must have the same encoding, but the values of "
+            f"{', '.join(arguments)} would come from this table alone. The organiser's fluffle "
+            "statistics prints them for all sites. Write them into the task file."
+        )
+    elif empty := table.without_values():
+        raise UserError(
+            f"{source}: the column {empty[0]!r} has only empty cells, so it has no mean and no "
+            "categories. To leave it out, list the others in features=[…]."
+        )

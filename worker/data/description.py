@@ -1,0 +1,94 @@
+"""What is known about examples besides their values, and examples that carry this description."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas.encoding import ColumnSummary, Encoding, TableFormat
+from fluffle.worker.aliases import Nested
+from fluffle.worker.data.raw_table import Encoded, RawTable
+from fluffle.worker.data.structure import Examples
+
+
+class Division(NamedTuple):
+    """How ``split`` has made a part. The validation share is set aside in the same way."""
+
+    line: str = ""
+    stratify: bool = False
+    stable: bool = True
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Description:
+    """Describes examples, or the examples that a model expects. An empty field is not known.
+
+    The fields that ``ClientData`` has, too, are explained there.
+    """
+
+    #: How a reader has understood the file, and whether this line contains a warning.
+    line: str = ""
+    has_doubts: bool = False
+    columns: tuple[str, ...] = ()
+    columns_are_listed: bool = False
+    #: None unless the inputs come from a reader.
+    units: tuple[str, ...] | None = None
+    encoding: Encoding | None = None
+    #: The rows before they were encoded.
+    table: RawTable | None = None
+    checksum: int | None = None
+    format: TableFormat | None = None
+    #: By column of the table. ``summaries.py`` computes them for those who compare values.
+    summaries: Mapping[str, ColumnSummary] = field(default_factory=dict)
+    targets: tuple[str, ...] = ()
+    targets_are_listed: bool = False
+    #: () if a reader has read the targets as numbers.
+    classes: tuple[str, ...] | None = None
+    missing: tuple[tuple[str, int], ...] = ()
+    clients: tuple[str, ...] = ()
+    groups: NDArray[Any] | None = None
+    division: Division = field(default_factory=Division)
+
+    @classmethod
+    def of_model(cls, encoding: Encoding) -> Description:
+        """Returns what a model with this encoding expects."""
+        return cls(columns=encoding.inputs, encoding=encoding, classes=encoding.classes or None)
+
+    @property
+    def encoded(self) -> Encoded | None:
+        """The rows with their encoding, if a reader has encoded them."""
+        return Encoded(self.table, self.encoding) if self.table and self.encoding else None
+
+    def gives(self, x: Nested) -> bool:
+        """Returns whether these are the inputs that a reader has made of a table. The user's code
+        may have changed them in place.
+        """
+        if self.encoded is not None:
+            return self.encoded.gives(x)
+        return self.checksum is not None and self.checksum == checksum_of(x)
+
+
+class Described(Examples):
+    """A pair (x, y) with its description, which also reaches other processes."""
+
+    #: None after ``_replace``.
+    description: Description | None = None
+
+
+def described(x: Nested, y: Nested, description: Description) -> Examples:
+    """Returns examples that carry this description."""
+    examples = Described(x, y)
+    examples.description = description
+    return examples
+
+
+def checksum_of(array: NDArray[Any]) -> int:
+    """Returns a number that shows whether the user's code has changed an array."""
+    array = np.ascontiguousarray(array)
+    # Readers return float32, and some other types have no buffer.
+    return zlib.crc32(array.data) if array.dtype == np.float32 else -1
