@@ -27,7 +27,7 @@ _SYNTHETIC = OnlyWith("name", ("synthetic-lr",))
 class TaskTable(PlanTable):
     """The task, and the number of simulated clients."""
 
-    newer = ("parameters", "validation", "synthetic_sizes")
+    newer = ("parameters", "validation", "synthetic_sizes", "stratify", "positive")
 
     #: A task that comes with Fluffle, or FILE.py:Class beside the experiment file.
     name: str = "mnist-mlp"
@@ -58,6 +58,12 @@ class TaskTable(PlanTable):
         | None,
         _SYNTHETIC,
     ] = None
+    #: Whether each class has the same share among the validation examples as in the training data.
+    #: Default: only after split(stratify=True).
+    stratify: bool | None = None
+    #: The class whose recall, precision and f1 are reported, by its name or its number. Default:
+    #: class 1 of two classes, or the mean over more classes.
+    positive: Annotated[str, Field(max_length=200)] | int | None = None
     #: Keyword arguments of your own task.
     parameters: KeywordArguments | None = None
 

@@ -26,16 +26,17 @@ from fluffle.worker.data.frames import (
     matching_places,
 )
 from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.data.partitions import some_of_each
 from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.splits import Split
 from fluffle.worker.data.structure import Examples
 from fluffle.worker.data.summaries import doubts_about_clients
+from fluffle.worker.data.times import as_times
 
 #: An array with pictures has at least this number of axes.
 _OF_PICTURE = 3
 #: If pictures have no value above this limit, they were scaled, for example to the range 0 to 1.
 _SCALED = 5
-#: The largest number of columns or classes that a line names.
+#: The largest number of columns that a warning names.
 _NAMED = 6
 _OF = "ClientData.of"
 
@@ -90,7 +91,7 @@ class ClientData:
     def __post_init__(self) -> None:
         for name in ("groups", "times"):
             if (values := getattr(self, name)) is not None:
-                object.__setattr__(self, name, _one_for_each(values, len(self.y), name))
+                object.__setattr__(self, name, one_for_each(values, len(self.y), name))
         description = self._description
         JOURNAL.announce(description)
         earlier.remember(description, self.x, self.y, self.owners)
@@ -226,21 +227,50 @@ class ClientData:
         """How a table's columns have become ``x``; None if ``x`` has them as they are."""
         return None if self.encoded is None else self.encoded.encoding.with_classes(self.classes)
 
-    def split(self, test: float, seed: int = 0) -> tuple[ClientData, ClientData]:
-        """Set aside some of each client's examples at random. ``test`` is their share. Returns the
-        remaining examples and the examples that were set aside.
+    def split(
+        self,
+        test: float | None = None,
+        seed: int = 0,
+        *,
+        stratify: bool = False,
+        fold: int | None = None,
+        folds: int | None = None,
+        groups: ArrayLike | None = None,
+        times: ArrayLike | None = None,
+        stable: bool = True,
+    ) -> tuple[ClientData, ClientData]:
+        """Returns training examples and test examples. Both are encoded with the categories and
+        means of the training examples.
 
-        Each client keeps at least one example. Both parts are encoded with the categories and means
-        of the remaining examples. Raises: UserError if the share is not between 0 and 1.
+        test: the share to hold out. Without groups or times, these are random rows of each client.
+        stratify: whether each class has the same share in both parts.
+        fold, folds: in place of ``test``, hold out this fold of so many. The first is 0.
+        groups: each example's patient, device or author. Default: the reader's ``group``.
+        times: each example's time, to hold out each client's latest. Default: the reader's
+            ``time``.
+        stable: whether only a group's name and the seed decide its side, so that it stays there
+            when the data change. False gives exact numbers of groups.
+        Raises: UserError.
         """
-        if not 0 < test < 1:
-            raise UserError(f"split(test={test}): the share must be above 0 and below 1")
-        owners = np.zeros(len(self.y), np.int32) if self.owners is None else self.owners
-        held_out = some_of_each(
-            owners,
-            np.random.default_rng(seed),
-            lambda counts: np.minimum(np.rint(counts * test), counts - 1),
+        split = Split(test, seed, stratify, stable, fold, folds)
+        count = len(self.y)
+        groups = self.groups if groups is None else one_for_each(groups, count, "groups")
+        times = self.times if times is None else one_for_each(times, count, "times")
+        times = None if times is None else as_times(times, "times=")
+        owners = np.zeros(count, np.int32) if self.owners is None else self.owners
+        held_out = split.chosen(self.y, owners, groups, times)
+        unread = printable(", ".join(self.unread), 100)
+        division = split.division(held_out, groups, times is not None, unread)
+        if lost := len(np.setdiff1d(owners, owners[~held_out])):
+            line = f"{division.line}; {lost:,} of the clients have only test examples"
+            division = division._replace(line=line)
+        first, second = (
+            replace(part, groups=_at(groups, rows), times=_at(times, rows), division=division)
+            for part, rows in zip(self._parts(held_out), (~held_out, held_out), strict=True)
         )
+        return first, second
+
+    def _parts(self, held_out: NDArray[np.bool_]) -> tuple[ClientData, ClientData]:
         if self.encoded is not None and self.encoded.gives(self.x):
             return self._encoded_parts(self.encoded, held_out)
         if self.encoded is not None and self.encoded.table.learns:
@@ -270,11 +300,13 @@ class ClientData:
         return replace(self._only(chosen), x=x, columns=encoded.encoding.inputs, encoded=encoded)
 
     def _only(self, chosen: NDArray[np.bool_]) -> ClientData:
-        owners = None if self.owners is None else self.owners[chosen]
+        owners = _at(self.owners, chosen)
         x = self.x[chosen]
         is_as_read = self.checksum is not None and self.checksum == checksum_of(self.x)
         checksum = checksum_of(x) if is_as_read else None
-        return replace(self, x=x, y=self.y[chosen], owners=owners, checksum=checksum)
+        return replace(
+            self, x=x, y=self.y[chosen], owners=owners, checksum=checksum, groups=None, times=None
+        )
 
     def doubts_about_scale(self) -> list[str]:
         """Returns a warning if only some clients seem to have scaled their pictures."""
@@ -310,7 +342,12 @@ def doubts_about_empty(clients: Sequence[str]) -> list[str]:
     return [f"{len(clients):,} clients without examples are left out: {names}"]
 
 
-def _one_for_each(values: ArrayLike, count: int, name: str) -> NDArray[Any]:
+def _at(values: NDArray[Any] | None, chosen: NDArray[np.bool_]) -> NDArray[Any] | None:
+    return None if values is None else values[chosen]
+
+
+def one_for_each(values: ArrayLike, count: int, name: str) -> NDArray[Any]:
+    """Returns the argument ``name`` as an array with this length. Raises: UserError."""
     array = np.asarray(values)
     if array.shape != (count,):
         raise UserError(

@@ -89,6 +89,8 @@ class FileTable:
         is_classes = wanted.classes is not None or wanted.target_kind == "classes"
         #: The places of the columns that are read as numbers.
         self._numeric = set() if is_classes else {*targets}
+        #: The columns that ``features=`` leaves out.
+        self.unread: list[str] = []
         #: The rule of each feature, by its place.
         self.rules: dict[int, Rule] = {}
 
@@ -126,6 +128,7 @@ class FileTable:
         if empty:
             names = some([name for name in empty if name])
             left_out.append(several(len(empty), "empty column") + (f" ({names})" if names else ""))
+        self.unread = unused
         if unused:
             left_out.append(f"{several(len(unused), 'column')} ({some(unused)})")
         return features, left_out
@@ -152,12 +155,11 @@ class FileTable:
         if not len(self.rows):
             raise NoRows(f"{self.source} has no rows except those that drop_rows_with= leaves out")
 
-    def keep_empty_rows(self, at_end: bool) -> None:
-        """Make rows of empty cells examples, too. at_end: also those at the end of the table."""
-        if self.left_out["empty row"]:
-            empty = rows_of_empty_cells(self.sheet, int(self.rows[-1]), at_end)
-            self.rows = np.union1d(self.rows, empty)
-            self.left_out["empty row"] -= len(empty)
+    def with_empty_rows(self) -> NDArray[np.int64]:
+        """Returns the examples, and the rows of empty cells between them."""
+        if not self.left_out.pop("empty row", 0):
+            return self.rows
+        return np.union1d(self.rows, rows_of_empty_cells(self.sheet, int(self.rows[-1])))
 
     def _dropped(self) -> list[tuple[str, set[int]]]:
         """Returns each cell of ``drop_rows_with``, and the places of the columns that count."""
@@ -217,6 +219,10 @@ class FileTable:
     @cached_property
     def _marks_in_use(self) -> set[str]:
         return self._marks_in(self._numeric)
+
+    def marks_in_named(self) -> set[str]:
+        """Returns the decimal marks that the named columns certainly use."""
+        return self._marks_in(self._named)
 
     def _marks_in(self, places: Iterable[int]) -> set[str]:
         """Returns the decimal marks that the cells of these columns certainly use."""
@@ -421,15 +427,15 @@ class Column:
             return word.replace(",", ".")
         return word
 
-    def clients(self) -> NDArray[np.str_]:
-        """Returns the clients' names as the file spells them. Raises: UserError."""
+    def identifiers(self, kind: str) -> NDArray[np.str_]:
+        """Returns each row's client, group or time as the file spells them. Raises: UserError."""
         names = self._names()
         for name in np.unique(names).tolist():
             if _SHORTENED.fullmatch(name):
                 self._refuse(
                     int(np.argmax(names == name)),
-                    f"a program saved this long number as {name}, so several clients may now have "
-                    "the same name. Export the column as text, or name another column in client=.",
+                    f"a program saved this long number as {name}, so several {kind}s may now have "
+                    f"the same name. Export the column as text, or name another column in {kind}=.",
                 )
         return names
 

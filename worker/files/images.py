@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -9,12 +10,14 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fluffle.base.errors import needs
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import ClientData, doubts_about_empty
 from fluffle.worker.data.declared import check_class_order, numbered
 from fluffle.worker.data.spellings import ClassOrder
+from fluffle.worker.data.times import as_times
 from fluffle.worker.files.folders import (
     Patterns,
     check_clients,
@@ -35,6 +38,8 @@ def read_images(
     size: tuple[int, int],
     color_mode: Literal["rgb", "grayscale"] = "rgb",
     by_client: bool = False,
+    group: str | None = None,
+    time: str | None = None,
     classes: Sequence[str] | None = None,
     class_order: ClassOrder = "value",
     files: str | Sequence[str] | None = None,
@@ -46,6 +51,8 @@ def read_images(
     ``folder/CLIENT/CLASS/IMAGE``.
 
     size: (height, width) to which every image is scaled.
+    group, time: as in ``read_csv``, but a regular expression that finds the value in a picture's
+        path below ``folder``, such as "patient[0-9]+". If it has parentheses, the first ones count.
     classes: the classes in the order of their numbers. Default: the sorted names of the folders.
         Sites that read their own folders must give ``classes``.
     class_order: "value" sorts classes that are numbers as 1, 2, 10, and "text" as 1, 10, 2.
@@ -74,6 +81,9 @@ def read_images(
         check_clients([path for path in inside(top) if path.is_dir()], _read_each_part)
     contents.search()
     pictures = contents.pictures
+    paths = [picture.file.relative_to(top).as_posix() for picture in pictures if group or time]
+    groups = _found_in(paths, group, "group") if group else None
+    times = as_times(_found_in(paths, time, "time"), str(top)) if time else None
     x = pixels.room_for(len(pictures), top)
     for index, picture in enumerate(pictures):
         x[index] = pixels.of(picture.file)
@@ -100,7 +110,27 @@ def read_images(
     pages = [f"further pages of {file.name}" for file in pixels.with_pages]
     left_out = passed_over([*map(contents.name_of, contents.left_out), *pages])
     understood = line(top.resolve().name, [*facts, *shown], left_out)
-    return ClientData(x, y, owners, tuple(number_of), known, understood, doubts=shown)
+    return ClientData(
+        x, y, owners, tuple(number_of), known, understood, doubts=shown, groups=groups, times=times
+    )
+
+
+def _found_in(paths: Sequence[str], pattern: str, argument: str) -> NDArray[np.str_]:
+    """Returns what the pattern finds in each path. Raises: UserError."""
+    try:
+        expression = re.compile(pattern)
+    except (re.error, TypeError) as error:
+        raise UserError(f"{argument}={pattern!r} is no regular expression: {error}") from None
+    values = []
+    for path in paths:
+        match = expression.search(path)
+        if not (value := match and match[min(1, expression.groups)]):
+            raise UserError(
+                f"{argument}={pattern!r} finds nothing in {path}. Correct it, or leave the picture "
+                "out with files=."
+            )
+        values.append(value)
+    return np.array(values)
 
 
 class _Picture(NamedTuple):

@@ -15,7 +15,7 @@ from fluffle.worker.files.sheets import ColumnRequest, Sheet
 #: The extreme numbers show a task that clips its inputs in place.
 _NUMBERS = ("1", "2", "3000001", "-3000001")
 #: Enough for ``split``.
-_ROWS = 40
+_ROWS = 400
 
 
 def made_up_sheet(wanted: ColumnRequest, classes: Sequence[str], rules: Sequence[Rule]) -> Sheet:
@@ -23,6 +23,8 @@ def made_up_sheet(wanted: ColumnRequest, classes: Sequence[str], rules: Sequence
     import pyarrow as pa
 
     cells: dict[str, Sequence[str]] = dict.fromkeys(wanted.named, ("0", "1"))
+    for name in filter(None, (wanted.group, wanted.time)):
+        cells[name] = [*map(str, range(_ROWS))]
     if classes:
         cells[wanted.targets[0]] = [*map(str, classes)]
     cells |= {rule.column.name: rule.column.categories or _NUMBERS for rule in rules}

@@ -64,15 +64,9 @@ def example_rows(sheet: Sheet, keep_totals: bool) -> tuple[NDArray[np.int64], di
     return rows[: len(rows) - totals], left_out
 
 
-def rows_of_empty_cells(sheet: Sheet, last: int, at_end: bool) -> NDArray[np.int64]:
-    """Returns the rows such as ``,,,``, of which pandas would also make a row.
-
-    last: the last other example. at_end: whether rows below it count, if only such rows follow.
-    """
-    rows = np.arange(len(sheet.columns[0]))
-    empty = _like(sheet, rows, [""] * len(sheet.names))
-    if not (at_end and np.isin(rows[last + 1 :], empty).all()):
-        empty = empty[empty < last]
+def rows_of_empty_cells(sheet: Sheet, end: int) -> NDArray[np.int64]:
+    """Returns the rows such as ``,,,`` before ``end``, of which pandas would also make a row."""
+    empty = _like(sheet, np.arange(end), [""] * len(sheet.names))
     return np.setdiff1d(empty, np.array(sheet.blank_lines(), np.int64)) if len(empty) else empty
 
 

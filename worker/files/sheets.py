@@ -84,6 +84,8 @@ class ColumnRequest:
     drop_rows_with: Dropped
     keep_index: bool
     keep_totals: bool
+    group: str | None = None
+    time: str | None = None
     #: Whether the features follow the encoding of other data.
     is_like: bool = False
     #: Whether ``classes`` come from these other data.
@@ -103,6 +105,8 @@ class ColumnRequest:
         self.targets = [self.target] if isinstance(self.target, str) else list(self.target)
         if not self.targets and not self.only_inputs:
             raise UserError("target= is empty. Name the column to learn.")
+        if not all(isinstance(name, str | None) for name in (self.group, self.time)):
+            raise UserError("group= and time= name one column. Give values to split() instead.")
         if self.decimal not in (None, ".", ","):
             raise UserError(f"decimal={self.decimal!r} must be '.' or ','")
         if self.target_kind not in (None, "classes", "numbers"):
@@ -122,7 +126,11 @@ class ColumnRequest:
     @property
     def named(self) -> list[str]:
         """The names of all columns that the user has named."""
-        return [*self.targets, *filter(None, [self.client]), *(self.features or ())]
+        return [
+            *self.targets,
+            *filter(None, [self.client, self.group, self.time]),
+            *(self.features or ()),
+        ]
 
 
 def _as_list(cells: Any) -> list[Any]:

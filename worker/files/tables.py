@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import needs
 from fluffle.schemas import UserError
+from fluffle.schemas.encoding import TableFormat
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData, doubts_about_empty
 from fluffle.worker.data.context import check_declared, is_made_up
@@ -25,6 +26,7 @@ from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.raw_table import Encoded
 from fluffle.worker.data.spellings import ClassOrder
 from fluffle.worker.data.summaries import doubts_about_clients
+from fluffle.worker.data.times import as_times
 from fluffle.worker.files.dropping import to_drop
 from fluffle.worker.files.encoding_request import (
     Categories,
@@ -85,6 +87,8 @@ def read_csv(
     *,
     target: str | Sequence[str],
     client: str | None = None,
+    group: str | None = None,
+    time: str | None = None,
     features: Sequence[str] | None = None,
     classes: Sequence[str] | None = None,
     categories: Categories = (),
@@ -111,6 +115,9 @@ def read_csv(
 
     target: the column to learn, with numbers or words. Several columns of numbers are also allowed.
     client: the column that names each row's client. Names are text: 007 and 7 are two clients.
+    group: the column that names each row's patient, device or author. ``split`` and the validation
+        share keep a group on one side.
+    time: a column of dates or numbers. ``split`` then holds out the latest rows.
     features: the columns to learn from. Default: all other columns except row numbers.
     classes: the words of the target, in the order of their numbers. Default: the sorted words.
         Sites that read their own files must give ``features`` and ``classes``, so that a number has
@@ -156,6 +163,8 @@ def read_csv(
     wanted = ColumnRequest(
         target=target,
         client=client,
+        group=group,
+        time=time,
         features=request.features(features),
         classes=classes,
         decimal=decimal,
@@ -175,7 +184,13 @@ def read_csv(
         return sheet_in(file, named, form, is_alone=file == Path(path))
 
     source = _source(Path(path), _TABLES, wanted, files, by_file)
-    return _read_files(source, wanted, request, read)
+    data = _read_files(source, wanted, request, read)
+    given: dict[str, Any] = {"delimiter": delimiter, "encoding": encoding, "sheet": sheet}
+    if names is not None:
+        given |= {"names": tuple(map(str, names)), "targets": tuple(wanted.targets)}
+    if data.format is not None:
+        given |= data.format.model_dump(exclude_defaults=True)
+    return replace(data, format=TableFormat(**given)) if any(given.values()) else data
 
 
 @remembered
@@ -184,6 +199,8 @@ def read_parquet(
     *,
     target: str | Sequence[str],
     client: str | None = None,
+    group: str | None = None,
+    time: str | None = None,
     features: Sequence[str] | None = None,
     classes: Sequence[str] | None = None,
     categories: Categories = (),
@@ -217,6 +234,8 @@ def read_parquet(
     wanted = ColumnRequest(
         target=target,
         client=client,
+        group=group,
+        time=time,
         features=request.features(features),
         classes=classes,
         decimal=decimal,
@@ -241,6 +260,8 @@ def read_frame(
     *,
     target: str | Sequence[str],
     client: str | None = None,
+    group: str | None = None,
+    time: str | None = None,
     features: Sequence[str] | None = None,
     classes: Sequence[str] | None = None,
     categories: Categories = (),
@@ -271,6 +292,8 @@ def read_frame(
     wanted = ColumnRequest(
         target=target,
         client=client,
+        group=group,
+        time=time,
         features=request.features(features),
         classes=classes,
         decimal=decimal,
@@ -354,6 +377,9 @@ class _Part(NamedTuple):
     clients: NDArray[np.str_]
     #: The unit of each column that has a number, or "".
     units: dict[str, str]
+    #: Empty without such a column.
+    groups: NDArray[np.str_]
+    times: NDArray[np.str_]
 
     @property
     def has_words(self) -> bool:
@@ -378,6 +404,8 @@ class _Reading:
     columns_left_out: Counter[str] = field(default_factory=Counter)
     #: As ``FileTable.missing``, by ``same_name`` of the column.
     missing: Counter[str] = field(default_factory=Counter)
+    format: TableFormat | None = None
+    unread: tuple[str, ...] = ()
 
     def add(self, file: Path, table: FileTable) -> None:
         """Read the examples of a file. Raises: UserError."""
@@ -393,6 +421,11 @@ class _Reading:
         known = set(map(same_name, self.features.names))
         left_out += [f"column {name}" for name in own_features if same_name(name) not in known]
         self.parts.append(_part(table, self.features, file))
+        self.unread = tuple(table.unread)
+        if table.has_decimal_comma:
+            self.format = TableFormat(decimal=",", delimiter="," if table.sheet.mark else None)
+        elif wanted.decimal:
+            self.format = TableFormat(decimal=wanted.decimal)
         self.doubts += table.doubts
         self.rows_left_out.update(+table.left_out)
         self.columns_left_out.update(left_out)
@@ -526,7 +559,14 @@ def _joined(source: _Source, wanted: ColumnRequest, reading: _Reading) -> Client
         clients = without_point_zero(clients)
         reading.doubts += doubts_about(wanted.client, clients, "client", dropping)
     x = np.concatenate([part.x for part in parts])
-    return ClientData.by_name(x, y, clients, path, classes)
+    times = np.concatenate([part.times for part in parts])
+    return replace(
+        ClientData.by_name(x, y, clients, path, classes),
+        groups=np.concatenate([part.groups for part in parts]) if wanted.group else None,
+        times=as_times(times, f"{path}, column {wanted.time!r}") if wanted.time else None,
+        format=reading.format,
+        unread=reading.unread,
+    )
 
 
 def _check_like_classes(y: NDArray[np.str_], wanted: ColumnRequest, path: str) -> None:
@@ -592,6 +632,8 @@ def _facts(
     yield f"target {some(wanted.targets)} ({kind})"
     if data.owners is not None:
         yield f"{several(len(data.clients), 'client')} by {wanted.client or 'file'}"
+    if data.groups is not None:
+        yield f"{several(len({*data.groups.tolist()}), 'group')} by {wanted.group}"
 
 
 def _doubts_about_encoding(encoded: Encoded, path: Path) -> Iterator[str]:
@@ -635,8 +677,17 @@ def _part(table: FileTable, features: Features, file: Path) -> _Part:
         y = np.empty((len(x), len(wanted.targets)), np.float32)
         for index, name in enumerate(wanted.targets):
             y[:, index], units[name] = table[name].numbers()
-    clients = table[wanted.client].clients() if wanted.client else np.full(len(y), stem_of(file))
-    return _Part(file, x, y, clients, units)
+    clients, groups, times = (
+        table[name].identifiers(kind) if name else np.array([], np.str_)
+        for kind, name in (
+            ("client", wanted.client),
+            ("group", wanted.group),
+            ("time", wanted.time),
+        )
+    )
+    if not wanted.client:
+        clients = np.full(len(y), stem_of(file))
+    return _Part(file, x, y, clients, units, groups, times)
 
 
 def _with_columns(sheet: Sheet, cells: Mapping[str, str]) -> Sheet:

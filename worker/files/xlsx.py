@@ -20,6 +20,11 @@ _LINKS = "xl/_rels/workbook.xml.rels"
 _HIDDEN_ROW = re.compile(rb'<row\b[^>]* hidden="(?:1|true)"')
 #: A cell with a formula and a stored result: the cell's letters and number, and the result.
 _FORMULA = re.compile(rb'<c r="([A-Z]+)(\d+)"[^>]*><f\b[^>]*?(?:/>|>[^<]*</f>)<v>([^<]*)</v>')
+#: A formula without any result, as openpyxl writes it. With t="str", the result is an empty text.
+_WITHOUT_RESULT = re.compile(
+    rb'<c r="([A-Z]+)(\d+)"(?![^>]* t="str")[^>]*>'
+    rb"<f\b[^>]*?(?:/>|>[^<]*</f>)(?:<v ?/>|<v></v>)?</c>"
+)
 
 
 class Cell(NamedTuple):
@@ -34,7 +39,7 @@ class Marks(NamedTuple):
 
     #: The number of rows that are hidden, for example by a filter.
     hidden_rows: int = 0
-    #: The formulas whose stored 0 is not a result.
+    #: The formulas that have no result, or a stored 0 that is none.
     uncomputed: Sequence[Cell] = ()
 
 
@@ -48,12 +53,14 @@ def marks_of(data: bytes, sheet: str) -> Marks:
     except (*BROKEN, KeyError, ElementTree.ParseError):
         return Marks()
     hidden_rows = len(_HIDDEN_ROW.findall(content))
+    found = _WITHOUT_RESULT.findall(content)
+    uncomputed = [Cell(int(number) - 1, _column_number(letters)) for letters, number in found]
     # Libraries such as XlsxWriter cannot compute formulas. They store 0, and ask the spreadsheet
     # to compute everything when it opens the file.
     requests = [setting.get("fullCalcOnLoad") for setting in book.iterfind("{*}calcPr")]
-    if not {"1", "true"}.intersection(requests):
-        return Marks(hidden_rows)
-    return Marks(hidden_rows, _zeros(content))
+    if {"1", "true"}.intersection(requests):
+        uncomputed += _zeros(content)
+    return Marks(hidden_rows, uncomputed)
 
 
 def _file_of(sheet: str, book: ElementTree.Element, links: ElementTree.Element) -> str:

@@ -16,12 +16,16 @@ from fluffle.worker.metrics.predictions import Array, Predictions
 
 #: A smaller probability counts as this one, as in Keras's cross-entropy.
 _LEAST = 1e-7
+#: The metrics that depend on which class is the positive one.
+OF_POSITIVE = ("recall", "precision", "f1")
 
 
 class NamedMetrics:
     """Adds up batches for some of the named metrics."""
 
-    def __init__(self, names: Collection[str]) -> None:
+    def __init__(self, names: Collection[str], positive: int | None = None) -> None:
+        """positive: the one class that counts in ``OF_POSITIVE``, in place of the default."""
+        self._positive = positive
         self._names = names
         #: For each class or label: how often it was rightly predicted, predicted, and true.
         self._counts: Array | None = None
@@ -64,9 +68,24 @@ class NamedMetrics:
 
     def _averaged(self, counts: Array) -> Array:
         """Returns the counts of the classes or labels over which a metric is the mean."""
+        if self._positive is not None:
+            return self._of_class(counts, self._positive)
         if not self._are_classes:
             return counts
         return counts[:, 1:] if counts.shape[1] == 2 else counts[:, counts.any(axis=0)]
+
+    def _of_class(self, counts: Array, number: int) -> Array:
+        if not self._are_classes:
+            if counts.shape[1] > 1:
+                raise UserError(
+                    "this task has several labels for each example. Omit task.positive."
+                )
+            right, predicted, true = counts
+            of_no = self._rows - np.array([predicted + true - right, predicted, true])
+            counts = np.hstack([of_no, counts])
+        if number >= counts.shape[1]:
+            raise UserError(f"task.positive must be a class from 0 to {counts.shape[1] - 1}")
+        return counts[:, [number]]
 
     def _balanced_accuracy(self, right: Array, predicted: Array, true: Array) -> float:
         recalls = _share(right, true)

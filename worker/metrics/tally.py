@@ -49,12 +49,14 @@ class _Update(NamedTuple):
 class Tally:
     """The metrics over all examples of one evaluation. The task's objects are never changed."""
 
-    def __init__(self, metrics: Mapping[str, Any], framework: Framework) -> None:
+    def __init__(
+        self, metrics: Mapping[str, Any], framework: Framework, positive: int | None = None
+    ) -> None:
         """metrics: those for which ``is_over_all`` holds, by name. Raises: UserError."""
         self._metrics = metrics
         self._framework = framework
         self._names = {name: one for name, one in metrics.items() if isinstance(one, str)}
-        self._named = NamedMetrics(set(self._names.values()))
+        self._named = NamedMetrics(set(self._names.values()), positive)
         self._scores = [one for one in metrics.values() if isinstance(one, Scores)]
         self._keeps = any(isinstance(one, OverAll) for one in metrics.values())
         self._kept: list[tuple[Nested, Nested]] = []

@@ -252,6 +252,8 @@ def _load(
     if issubclass(kind, ArrayTask):  # an ArrayTask's arrays may have no known file
         JOURNAL.log_lines()
     task.validation_share = table.validation or 0.0
+    task._fluffle_stratify = table.stratify
+    task._fluffle_positive = table.positive
     file = user_code.file_of(kind)
     task.data_dir = data or (file.parent if file.exists() else Path.cwd())
     task.code_dir = code

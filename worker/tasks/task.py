@@ -6,6 +6,7 @@ import inspect
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
@@ -20,13 +21,15 @@ from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import LossOrMetric, Nested
 from fluffle.worker.data.alignment import aligned, description_of, has_names
 from fluffle.worker.data.batches import are_batches, batched, out_of_batches
-from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.client_data import ClientData, one_for_each
 from fluffle.worker.data.declared import (
     names_of,
 )
 from fluffle.worker.data.description import described
 from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.data.partitions import held_out, noisy, partition, tell_of_others
+from fluffle.worker.data.partitions import noisy, partition, tell_of_others
+from fluffle.worker.data.spellings import are_numbers
+from fluffle.worker.data.splits import validation_examples
 from fluffle.worker.data.structure import (
     Examples,
     count_of,
@@ -97,6 +100,11 @@ class Task(ABC):
     #: Whether examples that come in batches, such as a ``tf.data.Dataset``, are put in an arbitrary
     #: order even if their own order is fixed.
     sorts_batches: bool = False
+    #: The keys task.stratify and task.positive.
+    _fluffle_stratify: bool | None = None
+    _fluffle_positive: str | int | None = None
+    #: The group of each example of ``dataset()``, for data that cannot carry their groups.
+    _fluffle_groups: ClassVar[Any] = None
 
     def __init__(self, clients: int, partition: PartitionTable, seed: int) -> None:
         self.clients = clients
@@ -257,8 +265,15 @@ class Task(ABC):
         if not (self.validation_share and deals) or self.validation() is not None:
             return np.zeros(0, np.int32)
         owners = self.owners() if self.partition.kind == "natural" else None
-        count = count_of(_given(self, "dataset").y)
-        return held_out(count, self.validation_share, self.seed, owners)
+        training = _given(self, "dataset")
+        return validation_examples(
+            training.y,
+            description_of(training),
+            owners,
+            self.validation_share,
+            self.seed,
+            self._fluffle_stratify,
+        )
 
     def _fluffle_facts(self, part: str) -> dict[str, Any]:
         """Returns the ``ExampleFacts`` of a part that its arrays do not show."""
@@ -349,6 +364,9 @@ class StreamedTask(Task):
 
 def _as_declared(task: Task, part: str, given: Examples) -> Examples:
     """Returns the examples with the task's classes and columns. Raises: UserError."""
+    if part == "dataset" and task._fluffle_groups is not None:
+        groups = one_for_each(task._fluffle_groups, count_of(given.y), "groups")
+        given = described(*given, replace(description_of(given), groups=groups))
     training = Examples(None, None)
     # Sites must declare their classes, and do not take them from the training data.
     if part != "dataset" and task.clients and has_names(given):
@@ -383,6 +401,25 @@ def examples_of(task: Task, part: str) -> Examples:
     found = _given(task, part)
     has_noise = part == "dataset" and task.partition.noise
     return described(task._noisy, found.y, description_of(found)) if has_noise else found
+
+
+def classes_of(task: Task) -> tuple[str, ...]:
+    """Returns the names of the task's classes in order; () if they have none."""
+    return names_of(task.classes) or description_of(_given(task, "test")).classes or ()
+
+
+def positive_of(task: Task) -> int | None:
+    """Returns the number of the class that ``task.positive`` names, if any. Raises: UserError."""
+    positive = task._fluffle_positive
+    if positive is None:
+        return None
+    classes = classes_of(task)
+    if str(positive) in classes:
+        return classes.index(str(positive))
+    if str(positive).isdecimal() and not (classes and are_numbers(classes)):
+        return int(positive)
+    known = printable(", ".join(classes), 200) or "they have no names, so write a number"
+    raise UserError(f"task.positive = {positive!r} is none of the classes: {known}")
 
 
 def _given(task: Task, part: str) -> Examples:

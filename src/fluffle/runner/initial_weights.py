@@ -8,9 +8,11 @@ framework, so another process reads the files of Keras and PyTorch.
 from __future__ import annotations
 
 import importlib.util
+import json
 import logging
 import zipfile
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -20,12 +22,16 @@ from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
+from fluffle.base.logs import as_python_warnings
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import usual_code
 from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.codec import unpack
+from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
+from fluffle.worker.data.comparison import compare
+from fluffle.worker.data.description import Description
 from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.tasks.named_arrays import (
     STATE_DICT_FILES,
@@ -70,6 +76,34 @@ def initial_weights(path: Path, experiment: Experiment, code: Path | None = None
     weights = from_user(weights, f"--initial {path}")
     check_initial(weights)
     return weights
+
+
+def warn_of_other_inputs(path: Path, run: RunContext) -> None:
+    """Warn if the files beside a first model show that its inputs or classes meant other things."""
+    facts = run.description.of_model
+    if facts is None or not path.is_file():
+        return
+    own = Description(columns=facts.columns, classes=facts.classes, encoding=facts.table_encoding)
+    first = _expected_by(path)
+    if found := compare(own, first, "The task", path.name):
+        like = f"like={str(path.with_suffix(ENCODING_SUFFIX))!r}"
+        remedy = like if first.encoding else "its features=[…] and classes=[…]"
+        differences = " ".join(difference.sentence for difference in found)
+        with as_python_warnings():
+            _log.warning(
+                f"--initial: {differences} To keep what the model has learnt, read the data with "
+                f"{remedy}."
+            )
+
+
+def _expected_by(model: Path) -> Description:
+    with suppress(OSError, ValueError):
+        text = model.with_suffix(ENCODING_SUFFIX).read_bytes()
+        return Description.of_model(Encoding.model_validate_json(text))
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        names = json.loads(model.with_suffix(".names.json").read_bytes())
+        return Description(columns=tuple(names["columns"]), classes=tuple(names["classes"]))
+    return Description()
 
 
 def fitted(weights: Tensors, experiment: Experiment, code: Path | None = None) -> Tensors:

@@ -113,7 +113,13 @@ def checked(
     from fluffle.results.run_folders import check_folder
     from fluffle.runner.affordable import affordable
     from fluffle.runner.choose_engine import keeping_state, log_choice, resolved
-    from fluffle.runner.initial_weights import check_began_with, fitted, initial_weights
+    from fluffle.runner.initial_weights import (
+        check_began_with,
+        fitted,
+        initial_weights,
+        warn_of_other_inputs,
+    )
+    from fluffle.runner.measuring import check_measuring
     from fluffle.worker.engines import onednn
     from fluffle.worker.engines.dry_run import check
     from fluffle.worker.engines.registry import engine_for, engine_of
@@ -153,12 +159,14 @@ def checked(
         placement = affordable(placement, experiment, code, run.clock)
     warn_if_unstable(experiment, placement.at_once(experiment, run.clock))
     run = described(replace(run, experiment=experiment, code=code, data=given_data()))
+    check_measuring(run)
     engine = engine_for(Plan.of(experiment, "delta", code=code))
     if engine.may_use_tensorflow:
         with as_python_warnings():
             run = replace(run, onednn=onednn.of_run())
     if initial is not None:
         if not isinstance(initial, Mapping):
+            warn_of_other_inputs(initial, run)
             initial = initial_weights(initial, experiment, code)
         run = replace(run, initial=fitted(initial, experiment, code))
         engine.free_models()  # other processes may train

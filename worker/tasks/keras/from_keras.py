@@ -31,6 +31,7 @@ def keras_task(
     *,
     metrics: Sequence[Any] | None = None,
     owners: Sequence[int] | NDArray[Any] | None = None,
+    groups: Sequence[Any] | NDArray[Any] | None = None,
     class_weight: Mapping[int, float] | None = None,
     sample_weight: Sequence[float] | NDArray[Any] | None = None,
 ) -> type[Task]:
@@ -48,6 +49,7 @@ def keras_task(
         ``clients`` is set.
     metrics: as in ``Task``, such as ``["accuracy", "f1"]``. Default: those of ``compile``.
     owners: the owner of each training example, 0, 1, 2, …, for ``partition="natural"``.
+    groups: the patient of each training example. The validation share divides no group.
     class_weight, sample_weight: the weights of examples in the training loss, as in ``fit``.
     Raises: UserError for a model of another framework. If the model cannot be copied, the
         error comes later, in the run.
@@ -89,10 +91,11 @@ def keras_task(
         "dataset": lambda self: _prepared(self, model, train, "dataset()"),
         "test": lambda self: _prepared(self, model, test, "test()"),
         "metrics": metrics,
+        "_fluffle_groups": groups,
         "class_weight": class_weight,
         "given_examples": {"dataset()": train, "test()": test},  # see ``pickling``
     }
-    by_order = {"owners": owners, "sample_weight": sample_weight}
+    by_order = {"owners": owners, "groups": groups, "sample_weight": sample_weight}
     for name, each in by_order.items():
         if each is not None and are_batches(train):
             raise UserError(

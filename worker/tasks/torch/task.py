@@ -237,6 +237,7 @@ def torch_task(
     preprocess: Callable[[Any], Any] | None = None,
     collate: Collate | None = None,
     owners: Sequence[Any] | NDArray[Any] | None = None,
+    groups: Sequence[Any] | NDArray[Any] | None = None,
     mixed_precision: Precision | None = None,
     label: int | str | None = None,
     sampler: Any = None,
@@ -256,6 +257,7 @@ def torch_task(
         each client, they become the clients of the run, unless ``partition`` or ``clients`` is set.
     test: other examples, which no client has.
     owners: the owner of each training example, for ``partition="natural"``.
+    groups: the patient of each training example. The validation share divides no group.
     label: where items and batches have their label: a position, a key or an attribute.
     sampler: a ``Sampler`` of all training examples, or a function that makes one from ``train``.
         Each client follows the draws of its own examples.
@@ -312,6 +314,7 @@ def torch_task(
         "dataset": lambda self: train,
         "test": lambda self: test,
         "metrics": metrics,
+        "_fluffle_groups": groups,
         "mixed_precision": mixed_precision,
         "_fluffle_has_module": is_module(model),
         GIVEN: described(model, loss, mixed_precision, loading),

@@ -31,7 +31,7 @@ from fluffle.worker.tasks.keras.losses import (
     loss_of,
     metrics_of,
 )
-from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.tasks.task import Task, examples_of, positive_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 
 
@@ -64,8 +64,11 @@ def measure_over_all(
     loss = loss_of(task, model)
     # If targets are no classes, such as soft labels, Keras's own metric of this name stays.
     compiled = [name for name in also_compiled(task, model) if metrics.get(name) == name]
-    spare = {name: Tally({name: name}, NUMPY) for name in compiled}
-    needed = Tally({name: one for name, one in metrics.items() if name not in spare}, NUMPY)
+    positive = positive_of(task)
+    spare = {name: Tally({name: name}, NUMPY, positive) for name in compiled}
+    needed = Tally(
+        {name: one for name, one in metrics.items() if name not in spare}, NUMPY, positive
+    )
     examples = [mapped(np.asarray, half) for half in examples_of(task, part)]
     for indices in batches:
         x, y = (mapped(itemgetter(indices), half) for half in examples)

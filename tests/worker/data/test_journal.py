@@ -75,13 +75,13 @@ def test_each_run_says_once_what_its_examples_were_read_from() -> None:
     train, _ = trees.split(0.5)
     makes = {
         "the examples": lambda: trees.examples,
-        "a part": lambda: train.examples,
         "a slice": lambda: Examples(trees.x[:2], trees.y[:2]),
         "scaled inputs": lambda: Examples(trees.x / 255, trees.y),
         "a reader": lambda: read().examples,
     }
     # When tasks give them in several ways, each run says so once
     assert {name: run_of(make) for name, make in makes.items()} == {name: [TREES] for name in makes}
+    assert run_of(lambda: train.examples) == [TREES, train.division.line]
     assert run_of(lambda: photos.examples) == ["photos: 4 pictures"]
 
 

@@ -1,0 +1,116 @@
+"""Before a run, finds the reasons why its held-out examples would give a misleading result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import combinations
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas import UserError
+from fluffle.worker.data.alignment import TRAINING, description_of
+from fluffle.worker.data.comparison import compare
+from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.splits import numbered_groups
+from fluffle.worker.data.structure import Examples, are_measured, count_of, labels_of
+from fluffle.worker.data.summaries import summarised
+from fluffle.worker.files.understood import several, shortened, some
+from fluffle.worker.tasks.task import Task, classes_of
+
+#: More whole numbers without names may be counts or tokens.
+_MAX_CLASSES = 20
+_STRATIFY = "Set task.stratify = true (in Python: stratify=True), or raise task.validation."
+
+
+def doubts_about_parts(task: Task) -> Iterator[str]:
+    """Yields warnings about the examples that the task has returned so far."""
+    training = task._read.get("dataset")
+    if training is None or not task.holds_out:
+        return
+    yield from _of_files(task)
+    for part in sorted(task._read.keys() - {"dataset"}):
+        yield from _of_pair(task._read[part], training, f"{part}()")
+    yield from _of_classes(task)
+    if not task.validation_share or "validation" in task._read:
+        return
+    has_groups = description_of(training).groups is not None
+    if has_groups and task.decided_on is None:
+        yield "No group is set aside for validation, so test() decides. Raise task.validation."
+    elif not has_groups and count_of(training.y) in JOURNAL.grouped:
+        yield (
+            "dataset() has arrays without their groups, so the validation examples are chosen by "
+            "rows. Pass dataclasses.replace(train, x=…, y=…) in place of the pair."
+        )
+
+
+def check_auc_can_decide(task: Task) -> None:
+    """Raises: UserError if the validation share has one class, so that no version is the best."""
+    labels = _labels(task, "dataset")
+    if labels is not None and len(np.unique(labels[task._held_out])) == 1 < len(np.unique(labels)):
+        raise UserError(
+            f"best_by is the AUC, but all {len(task._held_out):,} validation examples have the "
+            f"same class. {_STRATIFY}"
+        )
+
+
+def _of_files(task: Task) -> Iterator[str]:
+    """Arrays that the task has computed cannot be matched by name, so their files must agree."""
+    parts = [*map(description_of, task._read.values())]
+    for first, second in combinations(JOURNAL.entries, 2):
+        own, other = second.description, first.description
+        aspects: list[str] = []
+        have_same_target = {*(own.classes or ())} & {*(other.classes or ())}
+        if have_same_target and any(part.classes is None for part in parts):
+            aspects += ["classes"]
+        if {*own.columns} == {*other.columns} and not all(part.columns for part in parts):
+            aspects += ["columns", "encoding", "units"]
+        found = compare(own, other, second.source, first.source) if aspects else []
+        if doubts := [str(one) for one in found if one.aspect in aspects]:
+            yield f"{' '.join(doubts)} Fluffle cannot match arrays that your code has made of them."
+            return
+
+
+def _of_pair(examples: Examples, training: Examples, source: str) -> Iterator[str]:
+    own, other = description_of(examples), description_of(training)
+    if own.division.line and own.division is other.division:
+        return
+    if own.groups is not None and other.groups is not None:
+        both = np.intersect1d(numbered_groups(own.groups)[0], numbered_groups(other.groups)[0])
+        if len(both):
+            yield (
+                f"{source} shares {several(len(both), 'group')} with {TRAINING}, so its results "
+                "are too good. Read all rows together, and divide them with split()."
+            )
+    found = compare(summarised(own, examples.x), summarised(other, training.x), source, TRAINING)
+    yield from shortened(str(one) for one in found if one.aspect == "values")
+
+
+def _of_classes(task: Task) -> Iterator[str]:
+    training, test = _labels(task, "dataset"), _labels(task, "test")
+    if training is None or test is None:
+        return
+    names = dict(enumerate(classes_of(task)))
+    classes = np.union1d(training, test)
+    if len(classes) > max(len(names), _MAX_CLASSES):
+        return
+    split = "Divide the data with split(…, stratify=True), or choose another share."
+    if description_of(task._read["dataset"]).groups is not None:
+        split = "Give split() another share or seed=, or stratify=True with stable=False."
+    parts = {"training": (training, split), "test": (test, split)}
+    if len(task._held_out):
+        parts["validation"] = training[task._held_out], _STRATIFY
+    elif (own := _labels(task, "validation")) is not None:
+        parts["validation"] = own, split
+    for part, (labels, remedy) in parts.items():
+        if lacking := [names.get(int(k), f"{k:g}") for k in np.setdiff1d(classes, labels)]:
+            yield f"The {len(labels):,} {part} examples lack the class {some(lacking)}. {remedy}"
+            return
+
+
+def _labels(task: Task, part: str) -> NDArray[Any] | None:
+    labels = labels_of(task._read[part].y) if part in task._read else None
+    if labels is None or labels.dtype.kind not in "biuf" or are_measured(labels):
+        return None
+    return labels

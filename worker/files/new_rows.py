@@ -1,0 +1,121 @@
+"""Reads and encodes the rows to which a trained model is applied."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas import UserError
+from fluffle.schemas.encoding import ColumnSummary, Encoding, TableFormat
+from fluffle.worker.data.alignment import TRAINING
+from fluffle.worker.data.comparison import compare
+from fluffle.worker.data.description import Description
+from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.summaries import summarised
+from fluffle.worker.files.columns import FileTable
+from fluffle.worker.files.features import Features, doubts_about_words
+from fluffle.worker.files.formats import Format, opened, sheet_in
+from fluffle.worker.files.frame_sheet import SOURCE, frame_sheet
+from fluffle.worker.files.parquet import read_sheet
+from fluffle.worker.files.rows import rows_of_empty_cells
+from fluffle.worker.files.sheets import ColumnRequest
+from fluffle.worker.files.understood import line, several, shortened
+
+_PLAIN = Format(None, None, None, None)
+
+
+def inputs_of(
+    table: Any,
+    encoding: Encoding,
+    summaries: Mapping[str, ColumnSummary],
+    form: Format = _PLAIN,
+    decimal: str | None = None,
+) -> NDArray[np.float32]:
+    """As ``read_inputs``. summaries: those of the training table, to warn of other units."""
+    wanted = _only(encoding.features, decimal)
+    usual = encoding.format or TableFormat()
+    if isinstance(table, str | Path) and Path(table).suffix.lower() not in (".parquet", ".pq"):
+        found = _of_text_or_workbook(Path(table), wanted, form, usual)
+        rows = found.with_empty_rows()
+    else:
+        found = _of_typed(table, wanted, form)
+        rows = found.rows
+        found.rows = np.setdiff1d(rows, rows_of_empty_cells(found.sheet, len(rows)))
+    is_plain = found.sheet.mark and usual.delimiter != ","
+    if usual.decimal and not (decimal or is_plain) and found.marks_in_named() <= {usual.decimal}:
+        wanted.decimal = usual.decimal
+    features = Features([*map(Rule, encoding.columns)])
+    values, units = features.read(found)
+    encoded = features.encoded(values, units, found.source)
+    own = Description(columns=encoding.inputs, table=encoded.table if encoded else None)
+    far = compare(summarised(own, values), Description(summaries=summaries), "these rows", TRAINING)
+    doubts = [*(doubts_about_words(encoded) if encoded else ()), *found.doubts, *map(str, far)]
+    if empty := len(rows) - len(found.rows):
+        doubts.append(f"NaN for {several(empty, 'empty row')}")
+    no_rows = found.left_out - found.sheet.left_out
+    left_out = [f"{kind} ({count:,}×)" for kind, count in no_rows.items()]
+    if doubts or left_out:
+        warnings.warn(line(found.source, shortened(doubts), left_out), stacklevel=3)
+    # The caller matches predictions to rows by position.
+    x = np.full((len(rows), len(encoding.inputs)), np.nan, np.float32)
+    x[np.isin(rows, found.rows)] = encoded.table.inputs(encoded.encoding) if encoded else values
+    return x
+
+
+def _of_typed(table: Any, wanted: ColumnRequest, form: Format) -> FileTable:
+    is_file = isinstance(table, str | Path)
+    source = str(table) if is_file else SOURCE
+    if any(form):
+        raise UserError(f"delimiter=, encoding=, sheet= and names= do not apply to {source}")
+    sheet = opened(Path(source), read_sheet if is_file else lambda _: frame_sheet(table))
+    sheet.has_only_examples = True
+    return FileTable(source, sheet, wanted)
+
+
+def _of_text_or_workbook(
+    file: Path, wanted: ColumnRequest, given: Format, usual: TableFormat
+) -> FileTable:
+    """Returns the table in the first format that has its columns. Raises: UserError."""
+    errors = []
+    for form in [given] if any(given) else _formats(usual):
+        read = partial(sheet_in, wanted=wanted.named, is_alone=any(given))
+        try:
+            sheet = opened(file, partial(read, form=form))
+            if sheet.is_code_page and usual.encoding and not form.encoding:
+                sheet = opened(file, partial(read, form=form._replace(encoding=usual.encoding)))
+            return FileTable(str(file), sheet, wanted)
+        except UserError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def _formats(usual: TableFormat) -> Iterator[Format]:
+    yield _PLAIN
+    form = Format(usual.delimiter, usual.encoding, usual.sheet, usual.names)
+    if any(form):
+        yield form
+    if usual.names:
+        yield form._replace(names=[name for name in usual.names if name not in usual.targets])
+
+
+def _only(features: Sequence[str], decimal: str | None) -> ColumnRequest:
+    return ColumnRequest(
+        target=(),
+        client=None,
+        features=features,
+        classes=None,
+        decimal=decimal,
+        target_kind=None,
+        class_order="value",
+        drop_rows_with=(),
+        keep_index=False,
+        keep_totals=False,
+        is_like=True,
+        only_inputs=True,
+    )
