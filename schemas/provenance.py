@@ -88,6 +88,8 @@ class DataDescription(BaseModel, frozen=True):
     parts: dict[str, ExampleFacts] = {}
     #: The hash of a language task's pretrained model, if it is known.
     base: str | None = None
+    #: Whether the task changes the inputs before the model gets them. None: not known.
+    has_preprocess: bool | None = None
 
     @property
     def of_model(self) -> ExampleFacts | None:

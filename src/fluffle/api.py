@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -231,6 +231,8 @@ def load(
     code: str | Path | None = None,
     data: str | Path | None = None,
     accept_changes: bool = False,
+    model: Any = None,
+    preprocess: Callable[[Any], Any] | None = None,
 ) -> Run:
     """Open the run in this folder.
 
@@ -238,6 +240,9 @@ def load(
         model. Later runs have a copy of their code.
     data: the place of the task's data, if they were moved after the run.
     accept_changes: build the model from the files in ``code`` although they have changed.
+    model: the model, or a function that makes it, if its class is in the script that has trained
+        the run. A copy of it gets the run's weights.
+    preprocess: the task's ``preprocess`` for ``predict``, if it is in that script.
     Raises: UserError.
     """
     if is_sweep(Path(folder)):
@@ -248,5 +253,7 @@ def load(
         folder,
         code=code or os.environ.get("FLUFFLE_TASK"),
         data=data,
+        model=model,
+        preprocess=preprocess,
         accept_changes=accept_changes,
     )

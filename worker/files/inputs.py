@@ -38,8 +38,14 @@ def read_inputs(
     if like is None:
         raise UserError("like= is None. Pass the training data, or their encoding.")
     with needs("data", "reading tables needs pyarrow"):
-        from fluffle.worker.files.formats import Format
         from fluffle.worker.files.new_rows import inputs_of
     return inputs_of(
-        table, encoding_in(like), {}, Format(delimiter, encoding, sheet, names), decimal
+        table,
+        encoding_in(like),
+        {},
+        delimiter=delimiter,
+        decimal=decimal,
+        encoding=encoding,
+        sheet=sheet,
+        names=names,
     )

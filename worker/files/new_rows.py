@@ -32,14 +32,19 @@ _PLAIN = Format(None, None, None, None)
 
 def inputs_of(
     table: Any,
-    encoding: Encoding,
+    like: Encoding,
     summaries: Mapping[str, ColumnSummary],
-    form: Format = _PLAIN,
+    *,
+    delimiter: str | None = None,
     decimal: str | None = None,
+    encoding: str | None = None,
+    sheet: str | None = None,
+    names: Sequence[str] | None = None,
 ) -> NDArray[np.float32]:
     """As ``read_inputs``. summaries: those of the training table, to warn of other units."""
-    wanted = _only(encoding.features, decimal)
-    usual = encoding.format or TableFormat()
+    form = Format(delimiter, encoding, sheet, names)
+    wanted = _only(like.features, decimal)
+    usual = like.format or TableFormat()
     if isinstance(table, str | Path) and Path(table).suffix.lower() not in (".parquet", ".pq"):
         found = _of_text_or_workbook(Path(table), wanted, form, usual)
         rows = found.with_empty_rows()
@@ -50,10 +55,10 @@ def inputs_of(
     is_plain = found.sheet.mark and usual.delimiter != ","
     if usual.decimal and not (decimal or is_plain) and found.marks_in_named() <= {usual.decimal}:
         wanted.decimal = usual.decimal
-    features = Features([*map(Rule, encoding.columns)])
+    features = Features([*map(Rule, like.columns)])
     values, units = features.read(found)
     encoded = features.encoded(values, units, found.source)
-    own = Description(columns=encoding.inputs, table=encoded.table if encoded else None)
+    own = Description(columns=like.inputs, table=encoded.table if encoded else None)
     far = compare(summarised(own, values), Description(summaries=summaries), "these rows", TRAINING)
     doubts = [*(doubts_about_words(encoded) if encoded else ()), *found.doubts, *map(str, far)]
     if empty := len(rows) - len(found.rows):
@@ -63,7 +68,7 @@ def inputs_of(
     if doubts or left_out:
         warnings.warn(line(found.source, shortened(doubts), left_out), stacklevel=3)
     # The caller matches predictions to rows by position.
-    x = np.full((len(rows), len(encoding.inputs)), np.nan, np.float32)
+    x = np.full((len(rows), len(like.inputs)), np.nan, np.float32)
     x[np.isin(rows, found.rows)] = encoded.table.inputs(encoded.encoding) if encoded else values
     return x
 

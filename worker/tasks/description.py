@@ -19,6 +19,9 @@ from fluffle.worker.data.structure import Examples, is_structured
 from fluffle.worker.data.summaries import summarised
 from fluffle.worker.tasks.registry import load_task, trying
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.tasks.torch.task import TorchTask
+
+_UNCHANGED = (Task.preprocess, TorchTask.preprocess)
 
 
 def describe(task: Task, earlier: DataDescription) -> DataDescription:
@@ -39,6 +42,7 @@ def describe(task: Task, earlier: DataDescription) -> DataDescription:
     return DataDescription(
         read_as=earlier.read_as,
         files=files,
+        has_preprocess=getattr(task.preprocess, "__func__", None) not in _UNCHANGED,
         parts={
             f"{part}()": _facts_of_part(task, part, pair, [*readings.values()])
             for part, pair in examples.items()

@@ -35,8 +35,10 @@ from fluffle.results.model import (
     keras_model,
     last_stage,
     plan_of_run,
+    run_model,
     task_of,
 )
+from fluffle.results.torch_module import store_module
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.messages import VALIDATION
@@ -96,6 +98,9 @@ def export(
     """
     if kind not in get_args(Format):
         raise UserError(f"--format {kind}: choose {', '.join(get_args(Format))}")
+    meant = out.suffix[1:] if out is not None else kind
+    if kind == "keras" and meant != kind and meant in get_args(Format):
+        raise UserError(f"--out {out} is no name of a Keras file. Add --format {meant}.")
     metrics = kind in ("csv", "jsonl")
     if metrics and (version != "last" or client is not None):
         option = "--version" if client is None else "--client"
@@ -134,7 +139,7 @@ def export(
         if kind == "npz":
             facts = last_stage(folder).data.of_model
             _write_names(path, facts)
-            _write_encoding(path, facts.encoding if facts else None)
+            _write_encoding(path, facts.table_encoding if facts else None)
     return path
 
 
@@ -190,7 +195,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
 
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
-    from fluffle.worker.engines.registry import engine_for
+    from fluffle.worker.engines.registry import TORCH, engine_for
     from fluffle.worker.tasks.registry import load_task, trying
 
     try:
@@ -212,6 +217,8 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         _write_names(last_file, last_stage(folder).data.of_model, task)
         encoding = encoding_of_run(folder, plan, task)
         _write_encoding(last_file, encoding)
+        if encoding is not None and is_whole and engine is TORCH:
+            store_module(folder, engine.model(plan, last.tensors))
         if best is not None:
             _write_encoding(best_file, encoding)
         if is_whole and best is not None and best.version == last.version:
@@ -330,7 +337,7 @@ def _write_model(
     from fluffle.worker.tasks.registry import trying
 
     with plan_of_run(weights.folder, places) as plan:
-        engine = engine_of_run(weights.folder, plan)
+        engine = engine_of_run(weights.folder, plan, places)
         is_torch = engine.suffix == _SUFFIX["safetensors"]
         if is_torch != (kind in ("safetensors", "peft")):
             usual = "peft" if (weights.folder / ADAPTER).is_dir() else "safetensors"
@@ -341,7 +348,8 @@ def _write_model(
             if kind == "peft":
                 engine.save_adapter(plan, weights.tensors, state, path)
             else:
-                engine.save(engine.model(plan, weights.tensors, state), plan, path)
+                model = run_model(weights.folder, plan, places, weights.tensors, state)
+                engine.save(model, plan, path)
             _write_names(path, last_stage(weights.folder).data.of_model, task)
             _write_encoding(path, encoding_of_run(weights.folder, plan, task))
             return

@@ -1,7 +1,7 @@
 """Builds the model of a run, with the code that the run had, and without its data if possible.
 
-A PyTorch model comes from the task. For a Keras model, the first of these sources that works gives
-the layers:
+A model that the user passes comes first. A PyTorch model comes from the task, or else from
+``torch_module.py``. For a Keras model, the first of these sources that works gives the layers:
 
 1. ``architecture.json``, which a run stores if its model has only Keras's own layers;
 2. the task's ``model()``, which may read the data;
@@ -27,6 +27,7 @@ from fluffle.base.errors import describe
 from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.plugins.registry import usual_code
 from fluffle.plugins.user_code import HERE, as_registered, earlier_class, forget_changed, registered
+from fluffle.results.torch_module import MODULE, module_with
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.encoding import Encoding
 from fluffle.schemas.provenance import Stage
@@ -42,6 +43,7 @@ _log = logging.getLogger(__name__)
 
 #: What loads a PyTorch model's file, by its ending. An adapter is a folder.
 _LOADERS = {".safetensors": "load_state_dict", "": "PeftModel.from_pretrained"}
+_PASS_MODEL = "Pass the model, as in fl.load(folder, model=Net())."
 #: The class with which this process has trained in a folder. Two classes may have the same text.
 TRAINED_WITH: dict[Path, ref[type]] = {}
 
@@ -54,6 +56,9 @@ class Places:
     data: Path | None = None
     #: Whether to build the model from ``code`` although it differs from the run's code.
     accept_changes: bool = False
+    #: What a script has given its task, as in ``fl.load``.
+    model: Any = None
+    preprocess: Callable[[Any], Any] | None = None
 
 
 def last_stage(folder: Path) -> Stage:
@@ -85,7 +90,8 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
         if (language := _language_task(experiment.task.name, stage, folder, places)) is not None:
             stack.enter_context(as_registered(language))
         elif needs_own_code and experiment.task.name.startswith(f"{HERE}:"):
-            _warn_if_defined_again(experiment.task.name, stage, folder)
+            if stage.data.has_preprocess or not _has_module(folder, places):
+                _warn_if_defined_again(experiment.task.name, stage, folder)
         elif needs_own_code:
             code = _unchanged([*folders, (folder / CODE).absolute()], stage, folder)
             if code not in folders:
@@ -157,22 +163,36 @@ def _folder_of_changed(folders: list[Path], stage: Stage, copy: Path) -> Path | 
     return None
 
 
-def engine_of_run(folder: Path, plan: Plan) -> Engine:
+def _has_module(folder: Path, places: Places) -> bool:
+    """Returns whether the model can be built without the task."""
+    return places.model is not None or ((folder / MODULE).exists() and not places.accept_changes)
+
+
+def _why_not_built(plan: Plan, error: UserError) -> str:
+    is_of_script = plan.task.name.startswith(f"{HERE}:")
+    why = "its code is in the script that has trained it" if is_of_script else error
+    return f"the run's model cannot be built, because {why}. {_PASS_MODEL}"
+
+
+def engine_of_run(folder: Path, plan: Plan, places: Places) -> Engine:
     """Returns the engine of the run's model. The task is not created, so it reads no data.
 
     Raises: UserError if the run has saved a PyTorch model, but its task cannot be loaded.
     """
-    from fluffle.worker.engines.registry import engine_of, engine_of_class
+    from fluffle.worker.engines.registry import TORCH, engine_of, engine_of_class
     from fluffle.worker.tasks.registry import task_class
 
     try:
         own = engine_of_class(task_class(plan.task.name, plan.code))
     except UserError as error:
         saved = saved_model(folder)
-        if saved is not None and saved.suffix in _LOADERS:
+        is_torch = saved.suffix in _LOADERS if saved else not hasattr(places.model, "get_weights")
+        if is_torch and _has_module(folder, places):
+            return TORCH
+        if is_torch and saved:
             raise UserError(
-                f"the run's model cannot be built, because {error}. The last version is in "
-                f"{saved}, for {_LOADERS[saved.suffix]}."
+                f"{_why_not_built(plan, error)} The last version is in {saved}, for "
+                f"{_LOADERS[saved.suffix]}."
             ) from error
         own = None
     return own or engine_of(plan.training)
@@ -209,10 +229,17 @@ def run_model(
 
     state: the state of a client, for this client's own model.
     """
-    engine = engine_of_run(folder, plan)
+    engine = engine_of_run(folder, plan, places)
     if engine.uses_keras:
         return keras_model(folder, plan, places, weights, state)
-    return engine.model(plan, weights, state)
+    # A script's task of this name may belong to another run.
+    is_of_other_script = plan.task.name.startswith(f"{HERE}:") and earlier_class() is None
+    if not _has_module(folder, places):
+        return engine.model(plan, weights, state)
+    if places.model is None and not is_of_other_script:
+        with suppress(UserError):  # the task's model() may need data that are gone
+            return engine.model(plan, weights, state)
+    return module_with(folder, plan, places.model, weights, state)
 
 
 def keras_model(
@@ -222,6 +249,8 @@ def keras_model(
     from fluffle.worker.tasks.registry import load_task, trying
     from fluffle.worker.training.keras import architecture, saving
 
+    if places.model is not None:
+        return _given_keras_model(places.model, plan, weights, state)
     task = task_of(plan)
 
     def from_stored(load: Callable[[], keras.Model]) -> keras.Model | None:
@@ -250,10 +279,29 @@ def keras_model(
         model = None if places.accept_changes else from_stored(from_file)
         if model is not None:
             return model
+        if task is None and plan.task.name.startswith(f"{HERE}:"):
+            raise UserError(_why_not_built(plan, error)) from error
         data = places.data or data_of(folder)
         if data is None or data.exists():
             raise
         raise UserError(
             f"there is no data at {data}, and the task's model() needs them. If you have moved the "
             "run's data, name the new place with --data, or with data= in fl.load"
+        ) from error
+
+
+def _given_keras_model(
+    given: Any, plan: Plan, weights: Tensors, state: Tensors | None
+) -> keras.Model:
+    from fluffle.worker.tasks.keras.clone import twin_of
+    from fluffle.worker.training.keras.building import seeded
+    from fluffle.worker.training.keras.saving import with_weights
+
+    try:
+        with seeded(plan.seed):
+            model = twin_of(given) if hasattr(given, "get_weights") else given()
+        return with_weights(model, plan, weights, state)
+    except (ValueError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"model= must be the run's Keras model, and built: {describe(error, 300)}"
         ) from error

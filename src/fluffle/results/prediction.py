@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.base.errors import needs
 from fluffle.plugins.user_code import HERE
 from fluffle.results.model import (
     Places,
@@ -15,26 +21,31 @@ from fluffle.results.model import (
 )
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.provenance import ExampleFacts
-from fluffle.worker.files.inputs import read_inputs
+from fluffle.worker.data.structure import mapped
 from fluffle.worker.language.inference import classified, generated
 from fluffle.worker.language.task import LanguageTask
+from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.description import facts_without_sites
 from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.task import Task
 
 
 def predictions(
     folder: Path, plan: Plan, places: Places, weights: Tensors, table: Any,
-    state: Tensors | None = None,
+    state: Tensors | None = None, **form: Any,
 ) -> Any:  # fmt: skip
     """Returns the outputs for a table. Call it inside ``plan_of_run``. Raises: UserError."""
-    # Only keras_task's model is known to need no code, because that task has no ``preprocess``.
-    task = task_of(plan) if plan.task.name == f"{HERE}:KerasTask" else load_task(plan)
+    _check_client(plan, state)
+    facts = last_stage(folder).data.of_model
+    is_of_script = plan.task.name.startswith(f"{HERE}:")
+    task = task_of(plan) if is_of_script or (facts and facts.columns) else load_task(plan)
     if isinstance(task, LanguageTask):
         if not task.material.classes:
             raise UserError("this model continues texts, and has no classes. Use run.generate.")
-        model = _language_model(folder, plan, places, weights, state)
+        if form:
+            raise UserError(f"{next(iter(form))}= is not for a language_task. Pass a data frame.")
+        model = run_model(folder, plan, places, weights, state)
         return trying(task, lambda: classified(model, task.material, table))
-    facts = last_stage(folder).data.of_model
     if facts is None and plan.residents:
         facts = _facts_of_sites(folder, plan)
     encoding = None if facts is None else facts.table_encoding
@@ -44,12 +55,47 @@ def predictions(
             "must return the examples of a reader such as read_csv, or of their split(), without "
             "a change. Prepare the inputs yourself, and pass them to run.model."
         )
-    x = read_inputs(table, like=encoding)
-    engine = engine_of_run(folder, plan)
+    with needs("data", "reading tables needs pyarrow"):
+        from fluffle.worker.files.new_rows import inputs_of
+    x = inputs_of(table, encoding, facts.summaries if facts else {}, **form)
+    is_empty = np.isnan(x).all(axis=1)
+    if is_empty.all():
+        raise UserError("the table has only empty rows")
+    engine = engine_of_run(folder, plan, places)
     model = run_model(folder, plan, places, weights, state)
-    if task is None:
-        return engine.predict(model, None, x)
-    return trying(task, lambda: engine.predict(model, task, x))
+    caller = task if isinstance(task, ArrayTask) else _preprocessor(folder, plan, places, task)
+    predict = partial(engine.predict, model, caller, x[~is_empty])
+    outputs = predict() if task is None else trying(task, predict)
+    return mapped(partial(_with_gaps, is_empty), outputs) if is_empty.any() else outputs
+
+
+def _preprocessor(folder: Path, plan: Plan, places: Places, task: Task | None) -> Any:
+    """Returns an object with the run's ``preprocess``. Raises: UserError if that is not here."""
+    has_one = last_stage(folder).data.has_preprocess
+    if places.preprocess is not None:
+        return SimpleNamespace(preprocess=places.preprocess)
+    if has_one is False or plan.task.name == f"{HERE}:KerasTask":
+        return SimpleNamespace(preprocess=_unchanged)
+    if task is None and plan.task.name.startswith(f"{HERE}:"):
+        raise UserError(
+            "the task's preprocess is in the script that has trained the run. Pass it, as in "
+            "fl.load(folder, preprocess=function)."
+            + ("" if has_one else " If it had none, pass lambda x: x.")
+        )
+    return load_task(plan)
+
+
+def _unchanged(x: Any) -> Any:
+    return x
+
+
+def _with_gaps(is_empty: NDArray[np.bool_], outputs: Any) -> NDArray[Any]:
+    """Returns the outputs with NaN in the places of empty rows."""
+    outputs = np.asarray(outputs)
+    dtype = np.result_type(outputs, np.float32) if outputs.dtype.kind in "biuf" else object
+    whole = np.full((len(is_empty), *outputs.shape[1:]), np.nan, dtype)
+    whole[~is_empty] = outputs
+    return whole
 
 
 def _facts_of_sites(folder: Path, plan: Plan) -> ExampleFacts:
@@ -74,17 +120,16 @@ def generation(
         raise UserError("generate needs a run of language_task. For other tasks, use run.model.")
     if task.material.classes:
         raise UserError("this model is a classifier, and writes no text. Use run.predict.")
-    model = _language_model(folder, plan, places, weights, state)
+    _check_client(plan, state)
+    model = run_model(folder, plan, places, weights, state)
     return trying(task, lambda: generated(model, task.material, prompt, **options))
 
 
-def _language_model(
-    folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None
-) -> Any:
+def _check_client(plan: Plan, state: Tensors | None) -> None:
     """Raises: UserError if only the clients have a trained model, and none is chosen."""
     if state is None and plan.weights is not None and plan.weights.keep:
+        remedy = "Choose a client with client=, as run.clients names it."
         raise UserError(
             "with weights.keep, each client has its own model, and the shared one lacks what they "
-            "have kept. Choose a client with client=, as run.clients names it."
+            f"have kept. {remedy if plan.task.clients else 'Use the model that a site has stored.'}"
         )
-    return run_model(folder, plan, places, weights, state)

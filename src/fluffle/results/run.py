@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -62,6 +62,9 @@ class Run:
     >>> run.accuracy, run.history["validation_accuracy"].max()              # doctest: +SKIP
     """
 
+    #: For a ``Run`` that an earlier release has pickled.
+    _of_script: tuple[Any, Any] = (None, None)
+
     def __init__(
         self,
         folder: str | Path,
@@ -69,12 +72,15 @@ class Run:
         code: str | Path | None = None,
         data: str | Path | None = None,
         accept_changes: bool = False,
+        model: Any = None,
+        preprocess: Callable[[Any], Any] | None = None,
     ) -> None:
         """The arguments are those of ``fl.load``. Raises: UserError if the folder has no run."""
         self.folder = Path(folder)
         self.code = None if code is None else Path(code)
         self._data = None if data is None else Path(data).resolve()
         self._accept_changes = accept_changes
+        self._of_script = model, preprocess
         with opened(self.folder) as ledger:
             self._meta = ledger.meta
         if "experiment" not in self._meta:
@@ -198,19 +204,30 @@ class Run:
             return run_model(self.folder, plan, self._places, tensors)
 
     def predict(
-        self, table: Any, version: int | str = "last", *, client: int | str | None = None
+        self,
+        table: Any,
+        version: int | str = "last",
+        *,
+        client: int | str | None = None,
+        **form: Any,
     ) -> Any:
         """Returns the model's outputs for each row of a data frame or of a table's file. The table
         is encoded as the training data were, and then goes through the task's ``preprocess``.
 
         An ArrayTask needs the method ``predict(weights, x)``. The classifier of a ``language_task``
-        also takes a list of texts. client: as in ``export``. Raises: UserError.
+        also takes a list of texts. An empty row gets NaN.
+
+        client: as in ``export``; needed with ``weights.keep``.
+        form: ``delimiter``, ``decimal``, ``encoding``, ``sheet`` and ``names`` of ``read_inputs``.
+        Raises: UserError.
         """
         from fluffle.results.prediction import predictions
 
         tensors = self.weights(version)
         with self._plan() as plan:
-            return predictions(self.folder, plan, self._places, tensors, table, self._state(client))
+            return predictions(
+                self.folder, plan, self._places, tensors, table, self._state(client), **form
+            )
 
     def export(
         self,
@@ -270,7 +287,7 @@ class Run:
 
     @property
     def _places(self) -> Places:
-        return Places(self.code, self._data, self._accept_changes)
+        return Places(self.code, self._data, self._accept_changes, *self._of_script)
 
     @property
     def _task(self) -> type | None:

@@ -63,7 +63,28 @@ def variants_of(runs: Mapping[Path, Experiment], warn: bool = True) -> dict[Path
             "cannot tell whether all runs had the same code and data.",
             [*code.values()].count(_UNKNOWN),
         )
+    if warn and (doubt := doubt_about_tests(runs)):
+        _log.warning("%s", doubt)
     return variants
+
+
+def doubt_about_tests(runs: Mapping[Path, Experiment]) -> str | None:
+    """Returns a warning if the runs were not all measured on the same test examples."""
+    by_seed: dict[int, dict[str, Path]] = {}
+    for folder in _of_users(runs):
+        for stage in stages_of(folder, recorded(folder))[-1:]:
+            if test := stage.data.parts.get("test()"):
+                tests = by_seed.setdefault(runs[folder].experiment.seed, {})
+                tests.setdefault(test.fingerprint, folder)
+    for first, *others in map(dict.values, by_seed.values()):
+        if others:
+            return (
+                f"{first} and {others[0]} have different test examples, or encode them "
+                "differently. A difference between their results may come from that."
+            )
+    if len({test for tests in by_seed.values() for test in tests}) > 1:
+        return "Runs with different seeds have different test examples, as in a cross-validation."
+    return None
 
 
 def _of_users(runs: Mapping[Path, Experiment]) -> list[Path]:

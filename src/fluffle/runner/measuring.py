@@ -38,11 +38,11 @@ def check_measuring(run: RunContext) -> None:
         and criterion_of(run.experiment.experiment.best_by, {}).name == "auc"
     ):
         check_auc_can_decide(task)
-    if not log.isEnabledFor(logging.WARNING):  # a sweep warns only once
-        return
     with as_python_warnings():
         for doubt in doubts_about_parts(task) if is_own else ():
-            log.warning("%s", doubt)
+            _log.warning("%s", doubt)
+        if not log.isEnabledFor(logging.WARNING):  # the rest is the same in all runs of a sweep
+            return
         if plan.task.stratify and not len(task._held_out):
             log.warning("task.stratify has no effect, because no validation share is set aside")
         if plan.task.positive is not None or (is_own and _has_two_classes(task)):

@@ -253,8 +253,8 @@ def test_new_rows_are_encoded_by_the_file_and_each_row_stays(tmp_path: Path) -> 
     )
     with pytest.warns(UserWarning, match=r"sex: 'x' \(1×\) is none of the categories f, m"):
         x = fl.read_inputs(new, like=tmp_path / "e.json")
-    age, weight = patients()[["age", "weight"]].mean()
-    np.testing.assert_allclose(x, [[age, 70, 0, 0, 0, 1, 0], [age, weight, *[0] * 5]], rtol=1e-6)
+    age = patients().age.mean()
+    np.testing.assert_allclose(x, [[age, 70, 0, 0, 0, 1, 0], [np.nan] * 7], rtol=1e-6)
 
 
 def test_clients_that_were_read_one_by_one_must_have_one_encoding() -> None:
@@ -314,19 +314,16 @@ def test_a_category_with_a_decimal_comma_is_the_same_number(decimal: Any, tmp_pa
     np.testing.assert_array_equal(read(tmp_path, text, like=train, decimal=decimal).x, train.x)
 
 
-def test_a_row_of_empty_cells_gets_inputs_as_in_a_data_frame(tmp_path: Path) -> None:
+def test_a_row_of_empty_cells_keeps_its_place_but_gets_no_inputs(tmp_path: Path) -> None:
     train = read(tmp_path, "a,b,y\n1,2,0\n3,4,1\n", fill=9)
     file = tmp_path / "new.csv"
     file.write_text("a,b\n,\n# note\n1,2\n\n,\n3,\n,\n\n")
-    with pytest.warns(UserWarning, match=r"empty row \(1×\)"):
+    with pytest.warns(UserWarning, match="NaN for 2 empty rows"):
         x = fl.read_inputs(file, like=train)
-    np.testing.assert_array_equal(x, pd.read_csv(file, comment="#").fillna(9))
+    np.testing.assert_array_equal(x, [[np.nan] * 2, [1, 2], [np.nan] * 2, [3, 9]])
     plain = read(tmp_path, "a,b,y\n1,2,0\n3,4,1\n")
-    with pytest.raises(UserError, match="line 2, column 'a': the cell is empty"):
+    with pytest.raises(UserError, match="line 7, column 'b': the cell is empty"):
         fl.read_inputs(file, like=plain)
-    file.write_text("a,b\n1,2\n,\n")
-    with pytest.warns(UserWarning, match="empty row"):
-        assert len(fl.read_inputs(file, like=plain)) == 1
 
 
 def test_the_refusal_of_arff_has_the_names_of_the_columns(tmp_path: Path) -> None:

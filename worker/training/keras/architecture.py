@@ -43,7 +43,10 @@ def model_of(architecture: str) -> keras.Model:
 def model_in(file: Path, names: Mapping[str, Any]) -> keras.Model:
     """Returns the model in a ``.keras`` file. names: the user's layers and functions by name."""
     with seeded(0):
-        return keras.saving.load_model(file, custom_objects=dict(names))
+        try:
+            return keras.saving.load_model(file, custom_objects=dict(names))
+        except (TypeError, ValueError):  # a loss or a metric of the user is unknown here
+            return keras.saving.load_model(file, custom_objects=dict(names), compile=False)
 
 
 def _names_of_weights(model: keras.Model) -> list[str]:

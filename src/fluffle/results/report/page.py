@@ -20,6 +20,7 @@ from fluffle.results.report.figures import PICTURES, Picture
 from fluffle.results.report.interactive import INTERACTIVE, write_interactive
 from fluffle.results.report.series import Series, are_groups, renamed, series_of, together
 from fluffle.results.report.style import RC, Empty, inline, save
+from fluffle.results.variants import doubt_about_tests
 from fluffle.schemas.experiment import CostTable
 
 PAGE = "report.html"
@@ -153,10 +154,13 @@ def _render(
     metric, compared = tables.comparison(runs)
     spent = tables.to_target(runs)
     many = len(labels) > _COLUMNS
+    warnings = [(run.label, run.warning) for run in runs if run.warning]
+    if doubt := doubt_about_tests({run.folder: run.experiment for run in runs}):
+        warnings.append(("Test examples", doubt))
     return environment.get_template("page.html.j2").render(
         title=_title(runs),
         interactive=INTERACTIVE if interactive else "",
-        warnings=[(run.label, run.warning) for run in runs if run.warning],
+        warnings=warnings,
         sites=[(run, rows) for run in runs if (rows := site_table(run.sites))],
         labels=labels,
         many=many,

@@ -1,0 +1,69 @@
+"""Builds a run's PyTorch model without its task: from the run's folder, or from a user's module.
+
+A run on a table stores a model that has only layers of ``torch.nn``. PyTorch reads this file with
+``weights_only``, and may make no other objects than these layers.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+from pathlib import Path
+from typing import Any
+
+from fluffle.base.durable import replace_file
+from fluffle.base.errors import describe
+from fluffle.plugins.user_code import HERE, as_registered
+from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.schemas.tables.data import TaskTable
+
+_log = logging.getLogger(__name__)
+
+MODULE = "module.pt"
+
+
+def store_module(folder: Path, model: Any) -> None:
+    """Store the model if it can be read without the user's code. Raises: OSError."""
+    import torch
+
+    (folder / MODULE).unlink(missing_ok=True)  # it may belong to other code
+    file = io.BytesIO()
+    try:
+        torch.save(model, file)
+        _read(io.BytesIO(file.getvalue()))
+    except Exception as error:  # a class, a hook or a function of the user
+        _log.debug("The model's layers were not stored: %s", describe(error))
+    else:
+        replace_file(folder / MODULE, file.getvalue(), durable=False)
+
+
+def module_with(
+    folder: Path, plan: Plan, given: Any, weights: Tensors, state: Tensors | None
+) -> Any:
+    """Returns a copy of the given module, or the stored one, with these weights. Raises:
+    UserError.
+    """
+    from fluffle.worker.engines.registry import TORCH
+    from fluffle.worker.tasks.torch.task import check_torch, torch_task
+
+    check_torch()
+    try:
+        model = _read(folder / MODULE) if given is None else given
+    except Exception as error:
+        raise UserError(
+            f"{folder / MODULE} cannot be read ({type(error).__name__}). Pass the model, as in "
+            "fl.load(folder, model=Net())."
+        ) from error
+    task = torch_task(model, None, None)
+    table = TaskTable(name=f"{HERE}:{task.__name__}", clients=plan.task.clients)
+    with as_registered(task):
+        return TORCH.model(plan.model_copy(update={"task": table}), weights, state)
+
+
+def _read(file: Path | io.BytesIO) -> Any:
+    import torch
+
+    kinds = [kind for kind in vars(torch.nn).values() if isinstance(kind, type)]
+    layers: list[Any] = [kind for kind in kinds if issubclass(kind, torch.nn.Module)]
+    with torch.serialization.safe_globals(layers):
+        return torch.load(file, map_location="cpu", weights_only=True)
