@@ -31,6 +31,14 @@ class CertificateRefused(AccessRefused):
     """This machine does not accept the server's certificate."""
 
 
+class ProxyRefused(AccessRefused):
+    """An HTTP proxy does not let this machine through to the broker."""
+
+
+class ProxyLoginUnsupported(ProxyRefused):
+    """The proxy accepts only logins that Fluffle does not have, such as NTLM."""
+
+
 class PublishersBlocked(BrokerUnreachable):
     """The broker has no memory or disk left."""
 

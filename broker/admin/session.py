@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
@@ -40,8 +41,8 @@ def count(queue: str, found: list[int]) -> Callable[[BlockingChannel], None]:
 class NoAnswer(Exception):
     """The broker did not answer in time. The connection can no longer be used."""
 
-    def __init__(self) -> None:
-        super().__init__(f"no answer within {ANSWER_S:.0f} s")
+    def __init__(self, seconds: float = ANSWER_S) -> None:
+        super().__init__(f"no answer within {seconds:.0f} s")
 
 
 class Session:
@@ -53,16 +54,22 @@ class Session:
         self.user = user
         self._useless = False
 
-    def ask(self, action: Callable[[BlockingChannel], None], last: bool = False) -> str | None:
+    def ask(
+        self,
+        action: Callable[[BlockingChannel], None],
+        last: bool = False,
+        seconds: float = ANSWER_S,
+    ) -> str | None:
         """Try an action; returns the broker's reason for refusing it, or None if it is allowed.
 
         last: whether this is the session's last action. An action on a stream must be the last one:
         while a channel closes, pika rejects the messages that still arrive. Streams do not support
         rejections, so the broker then closes the connection.
+        seconds: how long the action may take.
         Raises: NoAnswer. If the broker did not answer an earlier action, NoAnswer is raised at
         once.
         """
-        with self._in_time():
+        with self._in_time(seconds):
             channel = self.connection.channel()
             channel.confirm_delivery()
             try:
@@ -83,21 +90,21 @@ class Session:
             abort(self.connection)
 
     @contextmanager
-    def _in_time(self) -> Iterator[None]:
+    def _in_time(self, seconds: float = ANSWER_S) -> Iterator[None]:
         """Limit the time of a call. pika waits forever, unless an exception ends its loop."""
         if self._useless:
             raise NoAnswer
         loop = loop_of(self.connection)
-        alarm = loop.call_later(ANSWER_S, self._give_up)
+        alarm = loop.call_later(seconds, partial(self._give_up, seconds))
         try:
             yield
         finally:
             if self.connection.is_open:
                 loop.remove_timeout(alarm)
 
-    def _give_up(self) -> None:
+    def _give_up(self, seconds: float) -> None:
         self._useless = True
-        raise NoAnswer
+        raise NoAnswer(seconds)
 
 
 @contextmanager

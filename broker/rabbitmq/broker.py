@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 from fluffle.broker.rabbitmq.aggregator import RabbitMQAggregatorPort
+from fluffle.broker.rabbitmq.explain import unsupported_streams
 from fluffle.broker.rabbitmq.helper import RabbitMQHelperPort
 from fluffle.broker.rabbitmq.port import Settings
 from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
 from fluffle.broker.topology import Topology
 
+_log = logging.getLogger(__name__)
 #: A connection ends after two missed heartbeats.
 HEARTBEAT_S = 20
 
@@ -38,6 +41,8 @@ class RabbitMQBroker:
         )
 
     def aggregator(self, folder: Path | None = None) -> RabbitMQAggregatorPort:
+        if warning := unsupported_streams(self._settings.url):
+            _log.warning(warning)
         return RabbitMQAggregatorPort(self._settings, folder)
 
     def worker(self, worker_id: str, slots: int) -> RabbitMQWorkerPort:

@@ -8,7 +8,6 @@ is a robust channel (``robust_channel.py``), which opens again with every new co
 from __future__ import annotations
 
 import logging
-import os
 import random
 import threading
 import time
@@ -21,9 +20,15 @@ from pika.adapters.select_connection import IOLoop
 from fluffle.base.errors import UserError
 from fluffle.broker.errors import BrokerAway
 from fluffle.broker.rabbitmq.credentials import Credentials, Refusals
-from fluffle.broker.rabbitmq.explain import describe, no_channels, refusal_of, root_cause
+from fluffle.broker.rabbitmq.explain import (
+    describe,
+    no_channels,
+    no_queue_type,
+    refusal_of,
+    root_cause,
+)
 from fluffle.broker.rabbitmq.internals import Connection
-from fluffle.broker.rabbitmq.proxy import services
+from fluffle.broker.rabbitmq.proxy import proxy_variable, services
 
 _log = logging.getLogger(__name__)
 #: The length of a period in seconds. While a broker cannot be reached, the log shows only a few
@@ -35,8 +40,6 @@ _NEXT_HOST_S = 0.1
 HOLDS_S = 5.0
 #: After a refusal, how often to check whether a file with a secret has changed, in seconds.
 _LOOK_S = 2.0
-#: Environment variables that name a proxy. Fluffle uses a proxy only if the broker's URL names it.
-_HTTP_PROXIES = ("HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy")
 
 
 class Backoff:
@@ -154,7 +157,7 @@ class Link:
 
     def _hint(self) -> str:
         """Returns a hint if an environment variable names a proxy that Fluffle does not use."""
-        variable = next((name for name in _HTTP_PROXIES if os.environ.get(name)), None)
+        variable = proxy_variable()
         if variable is None or getattr(self.parameters, "proxy", None) is not None:
             return ""
         return (
@@ -307,6 +310,8 @@ class Link:
         refusal = no_channels(error, self.where, self.parameters.credentials)
         if self._closing:
             self._loop.stop()
+        elif lack := no_queue_type(error, self.where):
+            self.fail(lack)
         elif refusal is None:
             self._again(f"connection to {self.where} lost ({describe(error)})")
         elif self._has_held:  # perhaps the broker still counts an old connection's channels

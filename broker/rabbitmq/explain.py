@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import ssl
 from typing import Any
@@ -22,10 +23,10 @@ from fluffle.broker.rabbitmq.token import token_of
 #: The reply code for a missing permission or virtual host.
 NOT_ALLOWED = 530
 #: OpenSSL's codes for a certificate that is not valid yet or any more, or is for another host.
-_NOT_YET = 9
-_EXPIRED = 10
-_OTHER_NAME = 62
-_OTHER_ADDRESS = 64
+NOT_YET = 9
+EXPIRED = 10
+OTHER_NAME = 62
+OTHER_ADDRESS = 64
 
 #: With a longer password, the login probably fails. Before the login, RabbitMQ accepts frames of up
 #: to 4,096 bytes (8,192 from 4.1), and the frame with the password also contains pika's description
@@ -113,6 +114,30 @@ def no_channels(error: BaseException, where: str, credentials: object) -> Access
     )
 
 
+def no_queue_type(error: BaseException, where: str) -> UserError | None:
+    """Returns the error if the broker has refused to make a stream or a quorum queue; else None."""
+    reply = str(getattr(error, "reply_text", ""))
+    flag = re.search(r"of type 'rabbit_(\w+)'.*feature flag is disabled", reply)
+    if flag is None:
+        return None
+    kind = "streams" if flag[1] == "stream_queue" else "quorum queues"
+    return UserError(
+        f"RabbitMQ at {where} has no {kind}, which Fluffle needs: run rabbitmqctl "
+        f"enable_feature_flag {flag[1]}"
+    )
+
+
+def unsupported_streams(where: str) -> str:
+    """Returns a warning if this text names a host whose provider supports no streams; else ""."""
+    # Only the name shows it, because such a broker does not refuse a stream.
+    if not re.search(r"\.mq\.[\w-]+\.(amazonaws\.com|on\.aws)\b", where):
+        return ""
+    return (
+        "Amazon MQ supports no streams, and warns that they lose data. Fluffle keeps its models "
+        "in streams: use another RabbitMQ server"
+    )
+
+
 def overdue(where: str, credentials: object) -> str:
     """Returns an error text if the password is an expired token; else empty."""
     token = token_of(getattr(credentials, "password", None))
@@ -150,11 +175,11 @@ def _refusal_of_tls(error: ssl.SSLError, where: str) -> UserError | None:
 
 def certificate_refused(error: ssl.SSLCertVerificationError, server: str) -> CertificateRefused:
     """Returns the error for a server certificate that is not accepted, with cause and remedy."""
-    if error.verify_code == _NOT_YET:
+    if error.verify_code == NOT_YET:
         why = "is not valid yet: check this machine's clock"
-    elif error.verify_code == _EXPIRED:
+    elif error.verify_code == EXPIRED:
         why = "has expired: install a new one on the server"
-    elif error.verify_code in (_OTHER_NAME, _OTHER_ADDRESS):
+    elif error.verify_code in (OTHER_NAME, OTHER_ADDRESS):
         why = (
             "is for another host name: use that name, or add server_name_indication=NAME to the "
             "broker's URL"

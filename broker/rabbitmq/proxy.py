@@ -13,6 +13,7 @@ broker.
 from __future__ import annotations
 
 import base64
+import os
 import re
 import socket
 from collections.abc import Callable
@@ -26,12 +27,14 @@ from pika.adapters.utils.nbio_interface import AbstractIOReference
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
 from fluffle.base.errors import UserError, printable
-from fluffle.broker.errors import AccessRefused
+from fluffle.broker.errors import ProxyLoginUnsupported, ProxyRefused
 
 #: The longest accepted answer of a proxy.
 _ANSWER_BYTES = 16384
 #: Answers after which a retry may help, because the broker or the network caused them.
 _PASSING = (408, 429, 500, 502, 503, 504)
+#: Environment variables that name a proxy. Fluffle uses a proxy only if the broker's URL names it.
+_VARIABLES = ("HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy")
 
 
 @dataclass(frozen=True)
@@ -93,25 +96,49 @@ class Proxy:
         """Returns the error in the proxy's answer; None if the proxy has opened the connection."""
         status_line = re.match(rb"HTTP/1\.[01] (\d{3})([^\r\n]*)", answer)
         if status_line is None:
-            return AccessRefused(f"{self.where} is not an HTTP proxy: check --proxy")
+            return ProxyRefused(f"{self.where} is not an HTTP proxy: check its address")
         code = int(status_line[1])
         why = printable(status_line[2].decode("latin-1").strip(), 80)
         if 200 <= code < 300:
             return None
         refusal = f"the proxy at {self.where} answered {code} {why}".rstrip()
+        schemes = _login_schemes(answer)
+        if code == 407 and schemes and "basic" not in map(str.lower, schemes):
+            return ProxyLoginUnsupported(
+                f"{refusal}: it wants a login with {' or '.join(schemes)}, but Fluffle has only "
+                "Basic. Ask for an exception, or use a local proxy that logs in, such as Cntlm"
+            )
         if code == 407 and self.user:
-            return AccessRefused(f"{refusal}: check the user {self.user!r} and the password")
+            return ProxyRefused(f"{refusal}: check the user {self.user!r} and the password")
         if code == 407:
-            return AccessRefused(
+            return ProxyRefused(
                 f"{refusal}: it needs a user and a password (--proxy http://user@{self.where}, "
-                "--proxy-password-file)"
+                "--proxy-password-file; at a site, proxy in site.toml and the file proxy-password)"
             )
         if code in _PASSING:
             return ConnectionError(f"{refusal} for {target}")
-        return AccessRefused(
+        return ProxyRefused(
             f"{refusal} for {target}: the proxy refuses this address. Many proxies allow only "
             "port 443"
         )
+
+
+def _login_schemes(answer: bytes) -> list[str]:
+    """Returns the kinds of login that a proxy's answer offers. One header can list several."""
+    head = re.sub(r'"[^"]*"', "", answer.partition(b"\r\n\r\n")[0].decode("latin-1"))
+    offers = ",".join(re.findall(r"(?im)^proxy-authenticate:(.*)", head))
+    return re.findall(r"(?:^|,)\s*([A-Za-z-]{1,20})(?=\s|,|$)", offers)
+
+
+def is_complete(answer: bytes) -> bool:
+    """Returns whether enough of a proxy's answer has arrived to judge it."""
+    is_http = answer.startswith(b"HTTP"[: len(answer)])
+    return not is_http or b"\r\n\r\n" in answer or len(answer) > _ANSWER_BYTES
+
+
+def proxy_variable() -> str | None:
+    """Returns the name of an environment variable that names a proxy, if there is one."""
+    return next((name for name in _VARIABLES if os.environ.get(name)), None)
 
 
 class ProxyParameters(pika.URLParameters):  # type: ignore[misc]
@@ -217,10 +244,8 @@ class _Way(AbstractIOReference):  # type: ignore[misc]
             self._end(self._through.gone(error.strerror))
             return
         self._answer += data
-        if not data or (not self._answer.startswith(b"HTTP"[: len(self._answer)])):
+        if not data or is_complete(self._answer):
             self._end(self._through.judge(self._answer) if self._answer else self._through.gone())
-        elif b"\r\n\r\n" in self._answer or len(self._answer) > _ANSWER_BYTES:
-            self._end(self._through.judge(self._answer))
 
     def _end(self, error: BaseException | None) -> None:
         self._through.remove_reader(self._sock.fileno())

@@ -5,13 +5,21 @@ The broker's port stands for 443. Its name is known to the proxy alone.
 
 from __future__ import annotations
 
+import random
+import ssl
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import astuple, replace
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from threading import Thread
 from urllib.parse import quote
 
 import pytest
 
+from fluffle.broker.admin.permissions import of_resident
 from fluffle.broker.admin.session import open_session
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
 from fluffle.broker.rabbitmq.address import completed
@@ -19,7 +27,10 @@ from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.proxy import Proxy
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Envelope
+from fluffle.commands.reside import SiteOptions, _first_connection
 from fluffle.schemas import UserError
+from fluffle.sites.connection_check import ConnectionCheck
+from fluffle.sites.folder import Invitation, SiteFolder
 from tests.broker.conftest import PATIENCE_S
 from tests.broker.tls import PASSWORD, SITE, Certificates, SecureNode
 from tests.connect_proxy import ConnectProxy
@@ -36,6 +47,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 def node(certificates: Certificates) -> Iterator[SecureNode]:
     with SecureNode(certificates, mutual=False) as node:
         node.add_user(SITE, PASSWORD, ".*", ".*", ".*")
+        node.add_user("lab", PASSWORD, *astuple(of_resident(Topology(), "lab")))
         yield node
 
 
@@ -91,8 +103,8 @@ def test_updates_go_through_the_proxy_and_come_back_after_it_has_cut_them_off(
         pass
 
 
-def says_why(url: str) -> str:
-    broker = RabbitMQBroker(url, connect_timeout_s=4.0)
+def says_why(url: str, timeout_s: float = PATIENCE_S) -> str:
+    broker = RabbitMQBroker(url, connect_timeout_s=timeout_s)
     with pytest.raises((AccessRefused, BrokerUnreachable)) as caught:
         broker.worker("w", 1).close()
     line = str(caught.value)
@@ -126,12 +138,12 @@ def test_who_is_not_let_through_is_told_why_in_a_line(
     )
     # A broker that it cannot reach is tried again until the time is over
     proxy.answer = b"HTTP/1.1 502 Bad Gateway\r\n\r\n"
-    assert "within 4 s: the proxy at 127.0.0.1" in says_why(url)
+    assert "within 2 s: the proxy at 127.0.0.1" in says_why(url, 2)
     # What is no proxy, and a proxy that is not there
     proxy.answer = b"220 smtp.example.org\r\n"
     assert "is not an HTTP proxy" in says_why(url)
     nobody = completed(bare, proxy="http://127.0.0.1:9")
-    assert "cannot connect to the proxy at 127.0.0.1:9: Connection refused" in says_why(nobody)
+    assert "cannot connect to the proxy at 127.0.0.1:9: Connection refused" in says_why(nobody, 2)
 
 
 @pytest.mark.rabbitmq
@@ -142,6 +154,112 @@ def test_tls_is_with_the_broker_and_not_with_whom_the_proxy_leads_to(
     assert "is for another host name" in says_why(
         url.replace("server_name_indication=localhost", "server_name_indication=broker.invalid")
     )
+
+
+def site_at(port: int, certificates: Certificates, folder: Path) -> SiteFolder:
+    authority = certificates.file("ca.pem").read_text()
+    broker = f"amqps://lab@localhost:{port}/%2F"
+    return SiteFolder.make(
+        folder / "lab", Invitation("lab", broker, "fluffle", PASSWORD, authority)
+    )
+
+
+def failed_check(site: SiteFolder, hop: str) -> str:
+    lines: list[str] = []
+    with pytest.raises(UserError, match=f"the step '{hop}' has failed"):
+        ConnectionCheck(site, None).run(lines.append)
+    assert lines[-1].startswith("Send this to")
+    shown = "\n".join(lines)
+    assert WORD not in shown
+    assert PASSWORD not in shown
+    return shown
+
+
+@pytest.mark.rabbitmq
+def test_a_sites_check_names_the_first_hop_that_fails(
+    node: SecureNode, certificates: Certificates, proxy: ConnectProxy, tmp_path: Path
+) -> None:
+    direct = site_at(node.tls_port, certificates, tmp_path)
+    site = replace(direct, proxy=f"http://lab@127.0.0.1:{proxy.port}")
+    (site.folder / "proxy-password").write_text(WORD)
+    lines: list[str] = []
+    ConnectionCheck(site, 100, update_bytes=5000).run(lines.append)
+    passed = " ".join(line.split()[1] for line in lines[1:])
+    assert passed == "name proxy TCP TLS login rights link time"
+    assert lines[-1].endswith("takes about 50 s at the policy's bytes_a_second")
+    # Each fault lies before the last one
+    site.records("other").mkdir(parents=True)
+    assert "'other.worker.lab." in failed_check(site, "rights")
+    (site.folder / "password").write_text("wrong")
+    assert "refused the user 'lab'" in failed_check(site, "login")
+    plain = replace(direct, broker=f"amqps://lab@127.0.0.1:{node.tcp_port}/%2F")
+    assert "not the broker's port for amqps://" in failed_check(plain, "TLS")
+    proxy.answer = b"HTTP/1.1 503 Service Unavailable\r\n\r\n"
+    assert "the proxy cannot reach the broker" in failed_check(site, "TCP")
+    proxy.answer = b"HTTP/1.1 407 No\r\nProxy-Authenticate: Negotiate, NTLM\r\n\r\n"
+    assert "a login with Negotiate or NTLM" in failed_check(site, "proxy")
+    proxy.answer = b'HTTP/1.1 407 No\r\nProxy-Authenticate: NTLM, basic realm="a, b"\r\n\r\n'
+    assert "check the user 'lab'" in failed_check(site, "proxy")
+    assert "a..b was not found" in failed_check(replace(site, proxy="http://lab@a..b"), "name")
+
+
+class BadRequest(BaseHTTPRequestHandler):
+    def handle(self) -> None:
+        self.rfile.read(8)
+        self.wfile.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+
+@pytest.mark.parametrize(
+    ("shown", "why"),
+    [
+        ("server", "a web server answers"),
+        ("stranger", "is not trusted: a proxy inspects TLS"),
+        ("early-server", "is not valid yet by this machine's clock"),
+        ("expired-server", "has expired by this machine's clock"),
+        ("site", "is for another host"),
+    ],
+)
+def test_a_sites_check_tells_inspection_from_a_wrong_clock(
+    shown: str, why: str, certificates: Certificates, tmp_path: Path
+) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificates.file(f"{shown}.pem"), certificates.file(f"{shown}.key"))
+    with HTTPServer(("127.0.0.1", 0), BadRequest) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        text = failed_check(site_at(server.server_port, certificates, tmp_path), "TLS")
+        server.shutdown()
+    assert why in text
+    assert ("O=trustme" in text) == (shown != "server")
+
+
+@pytest.mark.rabbitmq
+def test_only_a_site_that_stays_outlasts_a_proxys_refusal(
+    proxy: ConnectProxy, url: str, tmp_path: Path
+) -> None:
+    proxy.answer = b"HTTP/1.1 403 Forbidden\r\n\r\n"
+    unused = {"task": None, "data": None, "state": tmp_path, "metrics": ("", None)}
+    site = SiteOptions(client=SITE, url=url, federation="fluffle", **unused)
+    with pytest.raises(AccessRefused):
+        _first_connection(RabbitMQBroker(url), site)
+    with ThreadPoolExecutor() as threads:
+        port = threads.submit(_first_connection, RabbitMQBroker(url), replace(site, stay=True))
+        while len(proxy.asked) < 2 and not port.done():
+            time.sleep(0.05)
+        time.sleep(0.05)
+        proxy.answer = b""
+        with closing(port.result(PATIENCE_S)) as connected:
+            assert not connected.waits()
+
+
+def test_any_refusal_of_a_proxy_is_one_printable_line() -> None:
+    pieces = [b"\r\nProxy-Authenticate:", b"NTLM", b" ", b",", b'"', b"\x1b", b"\xff", b"\r\n"]
+    chance = random.Random(0)
+    for _ in range(1000):
+        answer = b"HTTP/1.1 407" + b"".join(chance.choices(pieces, k=12))
+        objection = Proxy("proxy", 3128).objection(answer, "broker:443")
+        assert isinstance(objection, AccessRefused)
+        assert str(objection).isprintable()
 
 
 def test_a_machines_proxy_for_http_is_not_taken_and_is_named_when_nothing_answers(

@@ -75,4 +75,4 @@ def test_the_host_can_try_the_study_but_does_not_judge_the_containers_packages(
     assert "not installed" not in shown
     np.save("data/ward 1/rows.npy", np.ones((7, 3)))
     approve(study, "data/ward 1")
-    assert "examples 7" in says("site", "check", "site", "--study", study.sha256)
+    assert "examples 7" in says("site", "check", "--offline", "site", "--study", study.sha256)

@@ -7,6 +7,7 @@ import hashlib
 import json
 import re
 import shlex
+import socket
 import ssl
 import stat
 import subprocess
@@ -153,7 +154,7 @@ def test_an_invitation_has_all_that_a_site_needs_and_is_for_it_alone(tmp_path: P
 
 def test_a_dry_run_shows_what_would_be_sent_and_sends_nothing(folder: Path) -> None:
     # When a site that allows everything looks
-    shown = says("site", "check", folder)
+    shown = says("site", "check", "--offline", folder)
     # Then it sees the tensors, the numbers, and the hash to allow
     assert "float32 [3]" in shown
     assert "examples 10" in shown
@@ -163,7 +164,7 @@ def test_a_dry_run_shows_what_would_be_sent_and_sends_nothing(folder: Path) -> N
     # And, if its policy shares them, the metrics of its held-out examples
     assert "held-out" not in shown.partition("and these numbers")[2]
     (folder / "policy.toml").write_text("[evaluation]\nmin_examples = 0\n")
-    assert "and on the held-out examples: loss" in says("site", "check", folder)
+    assert "and on the held-out examples: loss" in says("site", "check", "--offline", folder)
     # When its policy lists another task
     (folder / "policy.toml").write_text(f'[tasks]\nsha256 = ["{"0" * 64}"]\n')
     with pytest.raises(UserError, match="does not list the hash of the task file"):
@@ -174,6 +175,25 @@ def test_a_dry_run_shows_what_would_be_sent_and_sends_nothing(folder: Path) -> N
     (folder / "policy.toml").write_text('[tensors]\nmay_leave = ["trainable/other"]\n')
     with pytest.raises(UserError, match="this site would send nothing: the policy does not allow"):
         CliRunner().invoke(app, ["site", "check", str(folder)], catch_exceptions=False)
+
+
+def test_a_check_without_a_broker_fails_only_if_asked_for_the_connection(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        where = f"127.0.0.1:{closed.getsockname()[1]}"
+        monkeypatch.setenv("HTTPS_PROXY", f"http://{where}")
+        settings = folder / "site.toml"
+        settings.write_text(settings.read_text().replace("broker.example.org", where))
+        shown = says("site", "check", folder)
+        assert "examples 10" in shown
+        assert "FAILED  TCP" in shown
+        assert "ignores the proxy in HTTPS_PROXY" in shown
+        assert where not in says("site", "check", folder, "--offline")
+        words = ["site", "check", str(folder), "--connection"]
+        with pytest.raises(UserError, match="lab-1 cannot connect"):
+            CliRunner().invoke(app, words, catch_exceptions=False)
 
 
 def test_a_key_that_cannot_be_kept_is_one_line(folder: Path) -> None:

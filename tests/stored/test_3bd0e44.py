@@ -138,7 +138,9 @@ def test_a_keras_model_is_built_with_and_without_its_data(runs: Path, tmp_path: 
 
 @pytest.mark.usefixtures("runs")
 def test_sites_keep_their_keys_and_their_logs() -> None:
-    code, out, err = fluffle("site", "check", "sites/north", "--experiment", "sites.toml")
+    code, out, err = fluffle(
+        "site", "check", "--offline", "sites/north", "--experiment", "sites.toml"
+    )
     assert [code, *sorted({*re.findall(r"\b[0-9a-f]{64}\b", out + err)})] == EXPECTED["site check"]
     for name in ("north", "south-2"):
         log = f"sites/{name}/audit.jsonl"

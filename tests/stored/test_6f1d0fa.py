@@ -71,7 +71,7 @@ def test_sites_keep_their_keys_and_their_logs(
     stored: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(stored)  # a site's file names its data from there
-    code, out, err = fluffle("site", "check", "sites/north")
+    code, out, err = fluffle("site", "check", "--offline", "sites/north")
     assert [code, *re.findall(r"\b[0-9a-f]{64}\b", out + err)] == EXPECTED["site check"]
     for name in ("north", "south"):
         log = f"sites/{name}/audit.jsonl"

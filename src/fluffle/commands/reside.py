@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +14,9 @@ from pydantic import ValidationError
 
 from fluffle.base.durable import make_folders
 from fluffle.base.key_file import private_key
+from fluffle.broker.errors import CertificateRefused, ProxyRefused
+from fluffle.broker.rabbitmq.broker import RabbitMQBroker
+from fluffle.broker.rabbitmq.connection import refused_backoff
 from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
 from fluffle.commands import options
 from fluffle.commands.service import connect, may_leave_early, metrics_at, serve
@@ -93,7 +97,7 @@ def reside(
         configure(1)
         if site.task or not site.folder:  # a study may need another library
             import_keras_ahead(site.task)
-        port = broker.worker(site.client, 0)
+        port = _first_connection(broker, site)
         ready.waits = port.waits
         gate = gated(port)
         metrics = WorkerMetrics(registry, 1)
@@ -110,6 +114,22 @@ def reside(
             on_turn=metrics.on_turn,
         )
         serve(service, gate.close, site.parent, on_stop)
+
+
+def _first_connection(broker: RabbitMQBroker, site: SiteOptions) -> RabbitMQWorkerPort:
+    """Connect. A site that stays outlasts refusals that can end without a change at the site: a
+    proxy's, and a certificate's while the clock is not set yet. Raises: UserError.
+    """
+    pauses = refused_backoff()
+    while True:
+        try:
+            return broker.worker(site.client, 0)
+        except (ProxyRefused, CertificateRefused) as refusal:
+            if not site.stay or site.connect_timeout is not None:
+                raise
+            pause_s = pauses.next()
+            _log.warning(f"{refusal}. Trying again in {pause_s:.0f} s")
+            time.sleep(pause_s)
 
 
 def _secret(site: SiteOptions) -> bytes:

@@ -24,7 +24,9 @@ from fluffle.sites.folder import AUDIT, PASSWORD, POLICY, SITE, Invitation, Site
 
 if TYPE_CHECKING:
     from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
+    from fluffle.sites.trial import Trial
     from fluffle.worker.site.gate import Gate
+    from fluffle.worker.site.policy import SitePolicy
 
 _log = logging.getLogger(__name__)
 
@@ -167,6 +169,7 @@ def init(
     else:
         typer.echo(
             f"{site.name}: write into {folder / POLICY} what may leave the site. Then:\n"
+            f"  to try the connection, run fluffle site check {folder} --connection\n"
             f"  to receive studies, run fluffle site join {folder}\n"
             f"  or, if you have a task's file, write its path and that of the data into "
             f"{folder / SITE}, and run fluffle site check {folder}"
@@ -272,18 +275,46 @@ def check(
     experiment: Path | None = None,
     study: Annotated[str, typer.Option(metavar="HASH")] = "",
     federation: site_studies.Federation = "",
+    connection: Annotated[bool, typer.Option("--connection")] = False,
+    offline: Annotated[bool, typer.Option("--offline")] = False,
 ) -> None:
-    """Train once on the site's data and show what would be sent. Nothing is sent.
+    """Train once on the site's data and show what would be sent. Then try the connection to the
+    broker step by step, and measure it with random bytes. No data and no update are sent.
 
     experiment: The organiser's experiment file. Default: a minimal experiment.
     study: Try this approved study, with its settings and data, instead of the task in site.toml.
+    connection: Try only the connection. Its failure then gives exit code 2, and not a warning.
+    offline: Only train, and open no connection.
     """
+    from fluffle.sites.connection_check import ConnectionCheck
+    from fluffle.worker.site.policy import SitePolicy
+
+    if connection and (offline or experiment or study or federation):
+        raise UserError("--connection tries only the connection. Remove the other options.")
+    site = SiteFolder.read(folder)
+    policy = SitePolicy.read(folder / POLICY)
+    limit = policy.traffic.bytes_a_second
+    if connection:
+        ConnectionCheck(site, limit).run(typer.echo)
+        return
+    trial = _train_once(site.placed(), policy, experiment, study, federation)
+    typer.echo("\n".join(trial.lines))
+    if offline:
+        return
+    try:
+        ConnectionCheck(site, limit, trial.model_bytes, trial.update_bytes).run(typer.echo)
+    except UserError as error:  # sites check their data before a broker exists
+        _log.warning(f"The training works, but {error}")
+
+
+def _train_once(
+    site: SiteFolder, policy: SitePolicy, experiment: Path | None, study: str, federation: str
+) -> Trial:
     from fluffle.schemas.masking import signer_key
     from fluffle.sites.trial import dry_run
-    from fluffle.worker.site.policy import SitePolicy
     from fluffle.worker.site.study_imports import StudyImports
 
-    site = SiteFolder.read(folder).placed()
+    folder = site.folder
     approved = None
     if study:
         site, approved = site_studies.with_study(site, study, federation)
@@ -292,7 +323,6 @@ def check(
             f"To check an approved study, add --study HASH; fluffle site studies {folder} lists "
             f"the hashes. To check a task's file instead, name it in {folder / SITE}."
         )
-    policy = SitePolicy.read(folder / POLICY)
     sha256 = site.task_sha256()
     typer.echo(f"task file: SHA-256 {sha256}")
     if key := site.signing_key(create=True):
@@ -303,8 +333,7 @@ def check(
     code = Path(site.task.rpartition(":")[0]).parent
     with closing(StudyImports(code, approved.study.modules if approved else ())):
         options.use_task(site.task, Path(site.data) if site.data else None, 1)
-        for line in dry_run(site, policy, experiment, approved):
-            typer.echo(line)
+        return dry_run(site, policy, experiment, approved)
 
 
 @app.command(cls=options.Command)

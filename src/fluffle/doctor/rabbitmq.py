@@ -69,6 +69,7 @@ def find_broker(url: str, federation: str, parameters: int = 0) -> Finding:
         text = "not checked, because no URL was given"
         return Finding("broker", "note", text, "fluffle doctor --broker amqp://…", {"url": False})
     from fluffle.broker.admin.probe import COMMON_LIMIT, probe
+    from fluffle.broker.rabbitmq.explain import unsupported_streams
 
     try:
         size = parameters * 4 + MAX_HEAD_BYTES if parameters else 0
@@ -96,6 +97,8 @@ def find_broker(url: str, federation: str, parameters: int = 0) -> Finding:
         state = f"{seen.waiting} updates wait in {federation}.updates"
     found = f"RabbitMQ {seen.version} at {seen.where}: user {seen.user} {roles}; {limit}; {state}"
     facts = {"url": True, "reachable": True, **asdict(seen)}
+    if warning := unsupported_streams(seen.where):
+        return Finding("broker", "lack", found, warning, facts)
     if refusal := refuses_workers(seen.version):
         found = f"{found}; {refusal}"
         return Finding("broker", "lack", found, "use another release of RabbitMQ", facts)

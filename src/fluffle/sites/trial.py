@@ -6,7 +6,7 @@ import logging
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 from fluffle.aggregator.strategies.base import asks_of, broadcast_of
 from fluffle.aggregator.strategies.extras import needs_new_workers
@@ -45,10 +45,18 @@ from fluffle.worker.tasks.same_task import OtherTask, check_same_task
 _log = logging.getLogger(__name__)
 
 
+class Trial(NamedTuple):
+    """What a site would send, as text, and the sizes of one turn's messages."""
+
+    lines: list[str]
+    model_bytes: int
+    update_bytes: int
+
+
 @reading(at_site=True)
 def dry_run(
     site: SiteFolder, policy: SitePolicy, file: Path | None, kept: KeptStudy | None = None
-) -> list[str]:
+) -> Trial:
     """Train once on the site's data, and return what the site would send. Nothing is sent.
 
     file: the organiser's experiment. kept: the approved study, whose settings hold without a file.
@@ -76,7 +84,8 @@ def dry_run(
     weights = make_tried_trainer(own_plan(plan, policy.data.seed, is_study=False)).initial()
     tensors = broadcast_of(strategy, strategy.init(weights)) if plan.extras else weights
     model = GlobalModel(run=run, version=0, plan=plan, tensors=tensors)
-    leader.publish_model(Envelope.of(model, {TAKES_SITE_METRICS: 1}))
+    published = Envelope.of(model, {TAKES_SITE_METRICS: 1})
+    leader.publish_model(published)
     with TemporaryDirectory() as folder:
         audit = AuditLog(Path(folder) / "audit.jsonl")
         with closing(audit):
@@ -100,13 +109,14 @@ def dry_run(
     message = delivery.envelope.message() if delivery else None
     if not isinstance(message, ClientUpdate) or delivery is None:
         raise UserError("The training failed. The messages above give the reason.")
-    return [
+    lines = [
         f"the site would send {delivery.envelope.size} bytes for one version, with these tensors:",
         *(f"  {name}  {a.dtype} {list(a.shape)}" for name, a in message.tensors.items()),
         f"and these numbers: examples {message.examples}, "
         + ", ".join(f"{name} {value:.4g}" for name, value in message.metrics.items()),
         *shared,
     ]
+    return Trial(lines, published.size, delivery.envelope.size)
 
 
 def _warn_of_refusal(site: SiteFolder, plan: Plan, study: Study | None) -> None:

@@ -131,11 +131,11 @@ def test_a_site_can_try_a_study_once_it_is_approved(tasks: TaskChoice) -> None:
     assert refusal("site", "check", "site").startswith("To check an approved study, add --study")
     assert "only after an approval" in refusal("site", "check", "site", "--study", study.sha256)
     approve(study)
-    assert "examples 7" in says("site", "check", "site", "--study", study.sha256)
+    assert "examples 7" in says("site", "check", "--offline", "site", "--study", study.sha256)
     # With the organiser's experiment, the check also finds another task
     Path("centre/run.toml").write_text(ANOTHER_CLASS)
     words = ("--study", study.sha256, "--experiment", "centre/run.toml")
-    assert "this site would refuse the run" in says("site", "check", "site", *words)
+    assert "this site would refuse the run" in says("site", "check", "--offline", "site", *words)
 
 
 def test_an_approval_is_for_these_bytes_and_settings_alone(tasks: TaskChoice) -> None:

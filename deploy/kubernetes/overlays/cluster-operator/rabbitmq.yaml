@@ -13,6 +13,11 @@ spec:
     additionalConfig: |
       max_message_size = 536870912
       consumer_timeout = 1800000
+      tcp_listen_options.send_timeout = 3600000
+      tcp_listen_options.nodelay = true
+      tcp_listen_options.linger.on = true
+      tcp_listen_options.linger.timeout = 0
+      tcp_listen_options.exit_on_close = false
       vm_memory_high_watermark.relative = 0.4
       disk_free_limit.absolute = 500MB
       raft.wal_max_size_bytes = 64000000

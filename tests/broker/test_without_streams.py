@@ -1,0 +1,24 @@
+"""A broker without streams is named before a run."""
+
+from __future__ import annotations
+
+from pika.exceptions import ConnectionClosedByBroker
+
+from fluffle.broker.rabbitmq.explain import no_queue_type, unsupported_streams
+
+
+def test_a_disabled_feature_flag_is_named() -> None:
+    # The answer of RabbitMQ 3.10.8. Later releases cannot start without the flag.
+    reply = (
+        "INTERNAL_ERROR - Cannot declare a queue 'queue 'fluffle.status' in vhost '/'' of type "
+        "'rabbit_stream_queue' on node 'a@localhost': the corresponding feature flag is disabled"
+    )
+    error = no_queue_type(ConnectionClosedByBroker(541, reply), "here")
+    assert "enable_feature_flag stream_queue" in str(error)
+    assert no_queue_type(ConnectionClosedByBroker(541, "INTERNAL_ERROR"), "here") is None
+
+
+def test_amazon_mq_is_told_from_an_own_server_at_amazon() -> None:
+    assert unsupported_streams("b-1.mq.eu-west-1.amazonaws.com:5671")
+    assert unsupported_streams("b-1.mq.eu-west-1.on.aws:5671")
+    assert not unsupported_streams("ec2-1.eu-west-1.compute.amazonaws.com:5671")
