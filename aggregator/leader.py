@@ -69,6 +69,7 @@ from fluffle.schemas import (
     UnmaskRequest,
     transforms,
 )
+from fluffle.schemas import progress as transfer
 from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.messages import MAX_STALENESS, FromWorker
 from fluffle.schemas.run_status import TRAINED_ON
@@ -312,7 +313,7 @@ class Leader:
             device = printable(str(envelope.headers.get(TRAINED_ON, "")), MAX_DEVICE_NAME)
             if device and device != self.presence.trained_on.get(event.worker):
                 record_device(self._ledger.folder, device)
-            self.presence.hear(event, device)
+            self.presence.hear(event, device, transfer.Progress.of(envelope.headers))
             self._hear_of_work(event, envelope.user_id)
             if self._task and event.worker in self._experiment.residents:
                 warn_if_unchecked(event, envelope.headers)

@@ -310,6 +310,9 @@ class EmbeddedWorkerPort:
     def __init__(self, broker: EmbeddedBroker, worker_id: str, slots: int) -> None:
         self.worker_id = worker_id
         self.mailbox = Newest()
+        self.bytes_down = 0
+        #: The last model that ``bytes_down`` has counted.
+        self._counted: Order | None = None
         self._broker = broker
         self._slots = slots
         self._closed = False
@@ -333,7 +336,18 @@ class EmbeddedWorkerPort:
                 lambda: self._closed or self.mailbox.above(newer_than) is not None, timeout_s
             )
             self._check_open()
-            return self.mailbox.above(newer_than)
+            envelope = self.mailbox.above(newer_than)
+            if envelope is not None and self._counted != self.mailbox.order:
+                self._counted = self.mailbox.order
+                self.bytes_down += envelope.size
+            return envelope
+
+    def wait_notice(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
+        """As ``wait_model``, because models in memory are always whole."""
+        return self.wait_model(newer_than, timeout_s)
+
+    def progress(self) -> None:
+        """Returns None, because a transfer in memory takes no time."""
 
     def forget_model(self, envelope: Envelope) -> None:
         """Forget the newest model, because its message was not valid. Otherwise, valid models that

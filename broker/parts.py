@@ -1,7 +1,8 @@
-"""Large messages in parts, so that neither a process nor the broker copies a whole message.
+"""Large messages in parts, so that a transfer can continue where it stopped, and neither a process
+nor the broker copies a whole message.
 
-A message above the broker's limit is always sent as *parts* and then a *notice*. So is a model or
-an update above ``LARGE_BYTES``, unless the broker lacks the queue for its parts. All parts have the
+A message above the broker's limit is always sent as *parts* and then a *notice*. So is a large
+model or update (``is_large``), unless the broker lacks the queue for its parts. All parts have the
 same name, and each has its place in the whole. The notice is the message without its tensors. The
 headers of the notice contain the name of the parts. The notice is sent in the same way as a whole
 message. The message counts as sent only when its notice arrives: parts without a notice are
@@ -13,7 +14,7 @@ with one name, the sender has these states::
     parts in flight ── all are confirmed ──────────> notice in flight ── confirmed ──> sent
         ├─ connection lost: unconfirmed parts are sent again; a repeated part has a known place
         ├─ sender dies: the turn returns, and its next worker sends under another name
-        └─ no progress for STOOD_STILL_S: starts again, under another name and in shorter parts
+        └─ no progress for STOOD_STILL_S: starts again at once, in shorter parts of another name
 
 The aggregator has these states::
 
@@ -35,22 +36,23 @@ are only temporary space for updates in flight, and disappear with the process.
 **Models.** Parts go to a stream, which keeps the parts of the newest models for workers that start
 later. The leader sends the parts while the ledger stores the model's version. After the ledger has
 stored the version, the notice goes to all mailboxes. The notice names the place in the stream where
-the parts begin. A worker has these states::
+the parts begin, and the hash of the weights. A worker has these states::
 
-    idle      ── a notice ──────────────────────> gathering, from where its parts begin
-    gathering ── all parts ─────────────────────> handed over; it reads on, and is ahead
-    gathering ── other parts, and a notice ─────> gathering that model: missing parts are gone
-    ahead     ── the next model's parts ────────> ahead: they are kept until their notice comes
-    ahead     ── their notice ──────────────────> gathering, with all parts that are here
-    ahead     ── another notice ────────────────> gathering that model: the old leader is gone
+    idle        ── weights are wanted, and their hash is new ─> downloading the newest model
+    idle        ── an update is sent, on a fast link ─────────> downloading ahead of the notice
+    downloading ── connection lost ───────────────────────────> downloading the missing parts
+    downloading ── all parts ─────────────────────────────────> idle; the model is handed over
+    downloading ── its run has ended ─────────────────────────> idle
+    downloading ── other parts: its own are gone ─────────────> downloading their copy
+                                                                (``slow_downloads``), or the newest
 
 **Turns.** Parts go to a stream of their own, and the notice goes to the work queue. The slot that
 takes the notice reads the parts from the stream. If the stream has deleted them, the slot acks the
 notice, and the turn becomes overdue. Because a whole turn is never deleted in this way, only turns
 above the broker's limit are sent in parts.
 
-No hash is sent, because AMQP channels preserve bytes and their order. Names, places and sizes
-identify the parts of a message.
+Parts have no hash, because AMQP channels preserve bytes and their order. Names, places and
+sizes identify the parts of a message.
 """
 
 from __future__ import annotations
@@ -69,36 +71,42 @@ from typing import Self
 from fluffle.base.memory import trim_memory
 from fluffle.base.sizes import MIB
 from fluffle.broker.errors import CannotKeep
-from fluffle.broker.transport import Envelope
+from fluffle.broker.transport import PARTS_SIZE, Envelope
 from fluffle.schemas import Message
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 
-#: The largest model or update that is sent whole. This is also the default limit of RabbitMQ 4.
-LARGE_BYTES = 16 * MIB
-#: The size of a part, if the broker accepts it. Longer parts need more memory everywhere.
+#: The largest model that is sent whole. Every worker receives every version of such a model.
+LARGE_BYTES = 256 * 1024
+#: The size of a part, if the broker accepts it. Longer parts need more memory everywhere. This is
+#: also the largest update that is sent whole.
 PART_BYTES = MIB
 #: The longest part that is accepted. Earlier releases send parts of this size.
 LONGEST_PART_BYTES = 4 * MIB
 #: If a broker accepts only smaller messages than this, sending fails.
 LEAST_PART_BYTES = 64 * 1024
+#: After a smaller message, returning free memory to the system is not worth its time.
+_TRIM_BYTES = 16 * MIB
 #: Time limits for missing parts, in seconds. The docstring above explains them.
-STOOD_STILL_S = 240.0
+STOOD_STILL_S = 570.0
 FORGOTTEN_S = 600.0
 MISSING_S = 60.0
 
 #: Headers of parts and notices.
 NAME = "parts"
 PLACE = "parts_place"
-SIZE = "parts_size"
+SIZE = PARTS_SIZE
 OFFSET = "parts_offset"
+LENGTH = "parts_length"
+#: In the message before a model's parts: they belong to a new version, whose notice will follow.
+AHEAD = "parts_ahead"
 PART = "part"
 #: A message that only finds out whether a queue for parts exists. All releases ignore it.
 TRIAL = Envelope(b"", PART)
 
 
-def is_large(size: int) -> bool:
+def is_large(size: int, above: int = LARGE_BYTES) -> bool:
     """Returns whether a model or an update of this size is better sent in parts."""
-    return LARGE_BYTES < size <= MAX_BODY_BYTES
+    return above < size <= MAX_BODY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +116,10 @@ class Parts:
     name: str
     #: The size of the whole message in bytes.
     size: int
-    #: The place in a stream where the parts begin.
+    #: The place in a stream after which the parts begin.
     offset: int = 0
+    #: The size of each part but the last. 0.4.0 does not name it.
+    length: int = LONGEST_PART_BYTES
 
     @classmethod
     def of(cls, headers: Mapping[str, int | str]) -> Self | None:
@@ -119,30 +129,27 @@ class Parts:
         offset = headers.get(OFFSET, 0)
         if not isinstance(name, str) or not isinstance(size, int) or not isinstance(offset, int):
             return None
-        return cls(name, size, offset) if size > 0 and offset >= 0 else None
+        length = headers.get(LENGTH, LONGEST_PART_BYTES)
+        if not isinstance(length, int) or min(size, length) <= 0 or offset < 0:
+            return None
+        return cls(name, size, offset, length)
 
     @classmethod
-    def anew(cls, size: int) -> Self:
+    def anew(cls, size: int, length: int = PART_BYTES) -> Self:
         """Describe a message of ``size`` bytes. The message's parts get a new, random name."""
-        return cls(secrets.token_hex(8), size)
+        return cls(secrets.token_hex(8), size, 0, length)
 
     def headers(self) -> dict[str, int | str]:
         """Returns the headers that ``of`` reads."""
-        return {NAME: self.name, SIZE: self.size, OFFSET: self.offset}
+        return {NAME: self.name, SIZE: self.size, OFFSET: self.offset, LENGTH: self.length}
 
-    def begin(self) -> Envelope:
+    def begin(self, ahead: bool = False) -> Envelope:
         """Returns an empty message that marks where in the stream the parts begin."""
-        return Envelope(b"", PART, self.name, self.headers())
+        return Envelope(b"", PART, self.name, self.headers() | ({AHEAD: 1} if ahead else {}))
 
-    @classmethod
-    def begun(cls, part: Envelope) -> Self | None:
-        """Returns the headers if this message is from ``begin``; None if it is a part."""
-        return cls.of(part.headers) if PLACE not in part.headers else None
-
-    def cut(self, whole: Envelope, length: int) -> Iterator[Envelope]:
-        """Yields the parts of a message, each of ``length`` bytes except the last."""
-        place = 0
-        missing = length
+    def cut(self, whole: Envelope, place: int = 0) -> Iterator[Envelope]:
+        """Yields the parts of a message, or of its rest that begins at ``place``."""
+        missing = length = self.length
         part: list[memoryview] = []
         for piece in whole.pieces():
             view = memoryview(piece)
@@ -172,9 +179,9 @@ class Parts:
         return dataclasses.replace(whole, content=bare, headers=headers)
 
 
-def joined(notice: Envelope, body: Buffer) -> Envelope:
+def joined(notice: Envelope, body: Buffer | Message) -> Envelope:
     """Returns the whole message: the notice's headers with the body from all parts."""
-    headers = {k: v for k, v in notice.headers.items() if k not in (NAME, SIZE, OFFSET)}
+    headers = {k: v for k, v in notice.headers.items() if not k.startswith(NAME)}
     return dataclasses.replace(notice, content=body, headers=headers)
 
 
@@ -246,18 +253,29 @@ class InFile:
 class ReceivedParts:
     """The received parts of one message."""
 
-    def __init__(self, parts: Parts, room: Callable[[int], InMemory | InFile]) -> None:
-        """room: returns memory for the whole message. It is called when the first part arrives."""
+    def __init__(
+        self, parts: Parts, room: Callable[[int], InMemory | InFile], skip: int = 0
+    ) -> None:
+        """room: returns memory for the whole message. It is called when the first part arrives.
+        skip: how many bytes at the beginning are not needed.
+        """
         self.parts = parts
         self._make_room = room
         self._room: InMemory | InFile | None = None
         #: The length of each part, by its place.
         self._lengths: dict[int, int] = {}
+        #: How many bytes at the beginning have arrived without a gap.
+        self.prefix = skip
 
     @property
     def complete(self) -> bool:
         """Whether all parts have arrived."""
-        return sum(self._lengths.values()) == self.parts.size
+        return self.prefix == self.parts.size
+
+    @property
+    def missing(self) -> int:
+        """How many parts are still to come, if they come in order."""
+        return -((self.prefix - self.parts.size) // self.parts.length)
 
     def add(self, part: Envelope) -> None:
         """Store a part, unless it is already stored or does not fit. Raises: CannotKeep."""
@@ -269,13 +287,18 @@ class ReceivedParts:
             self._room = self._room or self._make_room(self.parts.size)
             self._room.write(place, part.body)
             self._lengths[place] = length
+            while self.prefix in self._lengths:
+                self.prefix += self._lengths[self.prefix]
+            if place == 0:
+                self.parts = dataclasses.replace(self.parts, length=length)
 
     def take(self) -> memoryview:
         """Returns the whole body, read-only."""
         assert self._room is not None
         view = self._room.take()
         self.drop()
-        trim_memory()  # glibc would keep the memory of the parts, in many pieces
+        if self.parts.size > _TRIM_BYTES:
+            trim_memory()  # glibc would keep the memory of the parts, in many pieces
         return view
 
     def drop(self) -> None:

@@ -23,7 +23,13 @@ from typing import Protocol
 from fluffle.schemas import DecodeError, GlobalModel, Message, decode, encode, encoded_size
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer, encoded
 from fluffle.schemas.letters import Letter
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import ModelNotice, order
+from fluffle.schemas.progress import Progress
+
+#: The header of a notice with the size of its whole message (``fluffle.broker.parts``).
+PARTS_SIZE = "parts_size"
+#: The header of a model's notice with the hash of its tensors.
+WEIGHTS = "weights_sha256"
 
 
 @dataclass(frozen=True)
@@ -100,15 +106,17 @@ class Envelope:
         return decode(self.body).with_headers(self.headers)
 
     def model(self) -> GlobalModel | None:
-        """Returns the global model; None if the body does not match the headers."""
+        """Returns the global model or its notice; None if the body does not match the headers."""
         try:
             model = self.message()
             announced_order = order(self.headers)
         except (DecodeError, KeyError, TypeError):
             return None
-        if isinstance(model, GlobalModel) and announced_order == order(model.headers()):
+        if not isinstance(model, GlobalModel) or announced_order != order(model.headers()):
+            return None
+        if not isinstance(size := self.headers.get(PARTS_SIZE), int):
             return model
-        return None
+        return ModelNotice(**dict(model), sha256=str(self.headers.get(WEIGHTS, "")), size=size)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -258,15 +266,29 @@ class WorkerPort(Protocol):
     def user(self) -> str | None:
         """The user name on the broker; None if the broker does not verify users."""
 
+    @property
+    def bytes_down(self) -> int:
+        """How many bytes of models this port has received."""
+
+    def progress(self) -> Progress | None:
+        """Returns how far the present upload or download is; None if there is none."""
+
     def newest_model(self) -> Envelope | None:
-        """Returns the newest model that this port has received. The port receives models from its
-        mailbox, and from the stream for workers that start later.
+        """Returns the newest model that this port knows, from its mailbox or from the stream for
+        workers that start later. Of a large model, this is only the notice.
         """
+
+    def wait_notice(
+        self, newer_than: tuple[int, int, int, int] | None, timeout_s: float
+    ) -> Envelope | None:
+        """Returns ``newest_model`` when it is above ``newer_than``; None after ``timeout_s``."""
 
     def wait_model(
         self, newer_than: tuple[int, int, int, int] | None, timeout_s: float
     ) -> Envelope | None:
-        """Returns the newest model when it is above ``newer_than``; None after ``timeout_s``."""
+        """Returns a model above ``newer_than`` with its weights. If none is here, the port
+        downloads the newest one. Returns None after ``timeout_s``, but the download goes on.
+        """
 
     def forget_model(self, envelope: Envelope) -> None:
         """Forget the newest model, because its message was not valid. Otherwise, valid models that

@@ -132,6 +132,20 @@ class GlobalModel(Message):
         return self.final or self.plan.evaluation.test == "always"
 
 
+class ModelNotice(GlobalModel):
+    """A large model as a worker knows it before the download: everything but its tensors."""
+
+    #: The hash of these tensors; empty if the aggregator has not named it.
+    sha256: str
+    #: The size of the download in bytes.
+    size: int
+
+    @property
+    def asks_for_weights(self) -> bool:
+        """False: the weights are on the broker."""
+        return False
+
+
 class Assignment(Message):
     """A turn: the request to train one client once. ``initialise`` asks for the weights of
     version 0.

@@ -50,6 +50,8 @@ class Participant(_Part):
     heard_at: _Moment
     #: The device on which it trains, such as "CPU"; empty if it has not named one.
     trained_on: _Text = ""
+    #: Such as "downloading, 40 %, 1.8 Mbit/s"; empty if it transfers nothing.
+    transfer: _Text = ""
 
 
 class Depth(_Part):
@@ -119,6 +121,11 @@ class RunStatus(_Part):
     longest_pause_s: Seconds = 0.0
     #: The share of the recent time that the leader has spent on each stage of its work.
     busy: dict[_Text, float] = Field(default_factory=dict, max_length=MAX_NAMED)
+
+    @property
+    def transfers(self) -> dict[str, str]:
+        """The downloads and uploads, by the name of their worker or site."""
+        return {one.name: one.transfer for one in self.present if one.transfer}
 
     def body(self) -> bytes:
         """Returns the state as bytes, for a file or a message."""

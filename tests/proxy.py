@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import struct
 import threading
@@ -35,6 +36,10 @@ class Proxy:
         self._target = target
         self._latency_s = 0.0
         self._refuses = False
+        #: The bytes that have passed from the broker and to it, and the resets of ``reset_at``.
+        self.down = self.up = self.resets = 0
+        self._resets_at: tuple[list[int], list[int]] = ([], [])
+        self._holds_at = math.inf
         self._pairs: set[_Pair] = set()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
@@ -54,6 +59,14 @@ class Proxy:
     def refuse(self, refuses: bool) -> None:
         """New connections are reset as soon as they are made; False heals."""
         self._call(lambda: setattr(self, "_refuses", refuses))
+
+    def reset_at(self, down: Sequence[int] = (), up: Sequence[int] = ()) -> None:
+        """Reset the busy connection when ``self.down`` or ``self.up`` reaches these numbers."""
+        self._resets_at = [*down], [*up]
+
+    def hold_at(self, down: float) -> None:
+        """A connection delivers nothing more if ``self.down`` would exceed this number."""
+        self._holds_at = down
 
     def swallow(self) -> None:
         """The present connections are half-open from now on: nothing passes, not even their end.
@@ -138,6 +151,18 @@ class Proxy:
         writer.close()
         theirs.close()
 
+    def _count(self, pair: _Pair, sink: asyncio.StreamWriter, size: int) -> None:
+        if sink is pair.ours:
+            self.down += size
+        else:
+            self.up += size
+        for passed, limits in zip((self.down, self.up), self._resets_at, strict=True):
+            if limits and passed >= limits[0]:
+                del limits[0]
+                self.resets += 1
+                _reset(pair.ours)
+                _reset(pair.theirs)
+
     async def _copy(
         self, pair: _Pair, source: asyncio.StreamReader, sink: asyncio.StreamWriter
     ) -> None:
@@ -145,8 +170,11 @@ class Proxy:
             while data := await source.read(_CHUNK):
                 if self._latency_s:
                     await asyncio.sleep(self._latency_s)
+                if sink is pair.ours and self.down + len(data) > self._holds_at:
+                    pair.deaf.add(sink)
                 if sink not in pair.deaf:
                     sink.write(data)
+                    self._count(pair, sink, len(data))
                     await sink.drain()
         if sink not in pair.deaf:
             sink.close()

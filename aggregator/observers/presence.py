@@ -12,6 +12,7 @@ from collections.abc import Callable
 from itertools import islice
 
 from fluffle.schemas import Event
+from fluffle.schemas.progress import Progress
 
 _log = logging.getLogger(__name__)
 
@@ -24,6 +25,8 @@ SILENT_S = 60.0
 #: The number of names that are remembered. A real federation has fewer names, but an attacker may
 #: send more names.
 MAX_REMEMBERED = 10_000
+#: The progress of a transfer is shown for this time, in seconds, unless a newer message arrives.
+_TRANSFER_S = 30.0
 
 
 class Presence:
@@ -43,6 +46,7 @@ class Presence:
         self._unable: dict[str, str] = {}
         #: For each present worker that has named it: the device on which it trains.
         self.trained_on: dict[str, str] = {}
+        self._transfers: dict[str, tuple[Progress, float]] = {}
         self._since = clock()
         #: The number of workers that receive turns, according to the broker; None if unknown.
         self.takers: int | None = None
@@ -74,12 +78,18 @@ class Presence:
         worker, at = self._trainers.get(client, (None, since))
         return worker if at >= since else None
 
+    def transfer_of(self, name: str) -> str:
+        """Returns how far the download or upload of a worker or site is; "" if it has none."""
+        progress, at = self._transfers.get(name, ("", -math.inf))
+        return str(progress) if self._clock() - at < _TRANSFER_S else ""
+
     def saw(self, client: str) -> None:
         """Record that a message of this client has arrived."""
+        self._transfers.pop(client, None)
         if client in self.last_heard or len(self.last_heard) < MAX_REMEMBERED:
             self.last_heard[client] = time.time()
 
-    def hear(self, event: Event, device: str = "") -> None:
+    def hear(self, event: Event, device: str = "", progress: Progress | None = None) -> None:
         """Record what an event reports, for example that a worker has joined. Log only news that
         was not known yet.
 
@@ -102,6 +112,8 @@ class Presence:
             self._slots[event.worker] = slots
             if device:
                 self.trained_on[event.worker] = device
+            if progress:
+                self._transfers[event.worker] = progress, self._clock()
             has_room = event.client in self._trainers or len(self._trainers) < MAX_REMEMBERED
             if event.kind == "training" and event.client is not None and has_room:
                 self._trainers[event.client] = event.worker, self._clock()

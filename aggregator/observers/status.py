@@ -115,6 +115,7 @@ class StatusObserver(Observer):
                     slots=slots,
                     heard_at=heard,
                     trained_on=presence.trained_on.get(name, ""),
+                    transfer=presence.transfer_of(name),
                 )
                 for name, slots, heard in presence.newest(MAX_NAMED)
             ],

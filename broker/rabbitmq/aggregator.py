@@ -22,6 +22,7 @@ from fluffle.broker.rabbitmq.model_store import ModelStore
 from fluffle.broker.rabbitmq.parts_stream import PartsStream
 from fluffle.broker.rabbitmq.port import Port, Settings
 from fluffle.broker.rabbitmq.publisher import Publisher
+from fluffle.broker.rabbitmq.slow_downloads import POSITION
 from fluffle.broker.rabbitmq.updates_in_parts import Part, Transfer, UpdatesInParts
 from fluffle.broker.topology import REJECTED_TTL_S
 from fluffle.broker.transport import Delivery, Envelope
@@ -243,10 +244,11 @@ class RabbitMQAggregatorPort(Port):
         self._check_lead()
         if self._events is None or self._updates is None:
             return None
-        event = self._events.take()
-        if event is not None:
+        while (event := self._events.take()) is not None:
             self._events.ack(event)
-            return dataclasses.replace(event, is_event=True)
+            if event.envelope.type != POSITION:
+                return dataclasses.replace(event, is_event=True)
+            self._models.slow_downloads.hear(event.envelope)
         return self._in_parts.next(self._updates)
 
     def close(self) -> None:

@@ -162,6 +162,10 @@ class Consumer(RobustChannel):
         """On the next channel, continue to read the stream after this place (-1: at its start)."""
         self._arguments["x-stream-offset"] = offset + 1
 
+    def acks(self) -> bool:
+        """Returns whether to ack the message that ``on_message`` has just got."""
+        return True
+
     def opened(self, channel: Channel) -> None:
         """Declare the queue on a new channel, and subscribe to it."""
         self._assembler = bound(channel, self._largest)
@@ -269,6 +273,7 @@ class Consumer(RobustChannel):
         self._arrivals += 1
         self._left -= 1
         if self._on_message is not None:
-            self._settle(receipt, accepted=True)
+            if self.acks():
+                self._settle(receipt, accepted=True)
         elif not self._left:
             self._subscribe()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 
 from fluffle.broker.memory_queues import Newest
@@ -15,9 +16,10 @@ from fluffle.broker.parts import Parts, is_large
 from fluffle.broker.rabbitmq.lead import Lead
 from fluffle.broker.rabbitmq.parts_stream import PartsStream
 from fluffle.broker.rabbitmq.publisher import SILENT_S, Publisher
+from fluffle.broker.rabbitmq.slow_downloads import SlowDownloads
 from fluffle.broker.topology import STORE
-from fluffle.broker.transport import Envelope
-from fluffle.schemas import GlobalModel
+from fluffle.broker.transport import WEIGHTS, Envelope
+from fluffle.schemas import GlobalModel, tensors_sha256
 
 _log = logging.getLogger(__name__)
 
@@ -33,6 +35,7 @@ class ModelStore:
         self._lead = lead
         self._publisher = publisher
         self._store = PartsStream(lead, lead.topology.model_parts)
+        self.slow_downloads = SlowDownloads(self._store)
         #: The name of the model whose parts are sent early, and the future place of these parts.
         self._ahead: tuple[str, Future[Parts | None]] | None = None
         self._beside = ThreadPoolExecutor(1, "model parts")
@@ -62,7 +65,10 @@ class ModelStore:
     def send_ahead(self, envelope: Envelope) -> None:
         """Begin to send a model's parts, if it is large."""
         if is_large(envelope.size) or self._publisher.cuts(envelope.size):
-            self._ahead = envelope.message_id, self._beside.submit(self._put_if_large, envelope)
+            self._ahead = (
+                envelope.message_id,
+                self._beside.submit(self._put_if_large, envelope, True),
+            )
 
     def publish(self, envelope: Envelope) -> None:
         """Send a model to every mailbox and to the stream for workers that start later. Waits until
@@ -71,21 +77,33 @@ class ModelStore:
         If the node of a mailbox is dead, the mailbox may never confirm the model. The worker of a
         dead mailbox already has a new mailbox, and has read the model from the stream.
         """
+        more: dict[str, int | str] = {}
+        model = envelope.content
+        if isinstance(model, GlobalModel):
+            if model.plan.secure is not None:  # the helper's answer is as large, and has no parts
+                self._publisher.check_size(self._lead.topology.assign, envelope.size)
+            if is_large(envelope.size):
+                more[WEIGHTS] = tensors_sha256(model.tensors)
         parts = self._sent_ahead(envelope.message_id) or self._put_if_large(envelope)
         if parts is None:
-            publish = partial(self._publish, envelope)
-            if self._publisher.whole(envelope.size, publish, _is_cuttable(envelope)):
+            if self._publisher.whole(envelope.size, partial(self._publish, envelope)):
                 return
-            parts = self._store.put(envelope)
-        self._publish(parts.notice(envelope))
+            parts = self._put(envelope)
+        notice = parts.notice(envelope)
+        more |= self.slow_downloads.headers()
+        self._publish(replace(notice, headers={**notice.headers, **more}))
 
-    def _put_if_large(self, model: Envelope) -> Parts | None:
+    def _put_if_large(self, model: Envelope, ahead: bool = False) -> Parts | None:
         """Send a large model's parts, and return their place. None: try to send it whole."""
-        if not _is_cuttable(model):
-            return None
         if self._publisher.cuts(model.size) or (is_large(model.size) and self._store.exists()):
-            return self._store.put(model)
+            return self._put(model, ahead)
         return None
+
+    def _put(self, model: Envelope, ahead: bool = False) -> Parts:
+        self.slow_downloads.rescue(model.size)
+        parts = self._store.put(model, ahead)
+        self.slow_downloads.add(parts)
+        return parts
 
     def _sent_ahead(self, name: str) -> Parts | None:
         """Returns the place of this model's parts if they were sent early, once all are sent."""
@@ -110,9 +128,3 @@ class ModelStore:
                 f"delete the queue {self._lead.topology.latest_model.name}. The aggregator then "
                 "creates the queue again"
             )
-
-
-def _is_cuttable(model: Envelope) -> bool:
-    """Returns whether this model may be sent in parts. Secure aggregation does not allow it."""
-    content = model.content
-    return not isinstance(content, GlobalModel) or content.plan.secure is None

@@ -1,145 +1,213 @@
-"""Collects models that arrive in parts, at a worker. ``fluffle.broker.parts`` has the protocol."""
+"""A worker's models: the newest notice, and the weights that the worker has asked for.
+``fluffle.broker.parts`` has the protocol.
+"""
 
 from __future__ import annotations
 
+import secrets
+import time
 from collections.abc import Callable
+from dataclasses import dataclass, replace
 
-from fluffle.broker.memory_queues import Newest
-from fluffle.broker.parts import LONGEST_PART_BYTES, NAME, InMemory, Parts, ReceivedParts, joined
+from fluffle.base.sizes import MIB
+from fluffle.broker.memory_queues import Newest, Order
+from fluffle.broker.meter import Meter
+from fluffle.broker.parts import AHEAD, SIZE, InMemory, Parts, ReceivedParts, joined
 from fluffle.broker.rabbitmq.connection import Link
-from fluffle.broker.rabbitmq.consumer import Consumer
-from fluffle.broker.transport import Envelope
+from fluffle.broker.rabbitmq.download import Download, Peek
+from fluffle.broker.rabbitmq.slow_downloads import moved_to, position
+from fluffle.broker.transport import WEIGHTS, Envelope
+from fluffle.schemas.progress import Progress
 
-#: How many parts may be in flight.
-_AT_ONCE = 8
+#: The time between two positions of a download, in seconds.
+_POSITION_S = 2.0
+#: Reading ahead may fetch a model in vain. It pays only for models of this size, and at this speed
+#: in bytes a second, where the leader's work takes as long as the download.
+_AHEAD_BYTES = 16 * MIB
+_AHEAD_SPEED = 16 * MIB
+
+
+@dataclass
+class _Fetch:
+    download: Download
+    meter: Meter
+    #: None while the worker reads ahead of the notice.
+    notice: Envelope | None
+    reported_at: float
+    has_reported: bool = False
+
+    @property
+    def parts(self) -> Parts:
+        return self.download.received.parts
 
 
 class ModelsInParts:
-    """Assembles models from their parts, one model at a time. Call the methods only in the link's
-    I/O thread, and hold the lock ``link.changed``.
-    """
+    """Downloads one model at a time. Hold ``link.changed`` to use this object."""
 
-    def __init__(self, link: Link, stream: str, done: Callable[[Envelope], object]) -> None:
-        """done: a function that is called with each complete model."""
+    def __init__(self, link: Link, stream: str, emit: Callable[[Envelope], None]) -> None:
+        """emit: sends a message to the leader, which may be lost."""
+        #: The newest model, or its notice.
+        self.announced = Newest()
+        #: The size of all models, notices and parts that have arrived.
+        self.bytes_down = 0
         self._link = link
         self._stream = stream
-        self._done = done
-        #: The newest notice. If parts of an earlier model are still missing, the parts of this
-        #: notice's model are collected later.
-        self._newest = Newest()
-        #: The notice of the model that is being collected; None until this notice arrives.
-        self._notice: Envelope | None = None
-        self._gathered: ReceivedParts | None = None
-        self._reader: Consumer | None = None
-        #: Whether parts of a newer model arrived although some of this model's are missing. The
-        #: missing parts of this model then never arrive.
-        self._gone = False
-        #: Whether parts have come since the last call of ``receives``.
-        self._moved = False
+        self._emit = emit
+        self._id = secrets.token_hex(8)
+        self._whole = Newest()
+        self._fetch: _Fetch | None = None
+        #: Where the next model will begin in the stream, if reading ahead pays.
+        self._next_offset: int | None = None
+        self._peek: Peek | None = None
 
-    def receives(self) -> bool:
-        """Returns whether any part has arrived since the last call, or is arriving now."""
-        moved = self._moved
-        self._moved = False
-        return moved or (self._reader is not None and self._reader.receiving)
+    @property
+    def progress(self) -> Progress | None:
+        """How far the present download is; None if there is none."""
+        fetch = self._fetch
+        if fetch is None or fetch.notice is None or fetch.download.is_gone:
+            return None
+        return fetch.meter.progress()
 
-    def forget(self) -> None:
-        """Forget the newest notice, because its message was not a valid model. If the port
-        remembered this message, valid models could count as older and be ignored.
-        """
-        self._newest = Newest()
-
-    def gather(self, notice: Envelope) -> bool:
-        """Begin to collect the parts that this notice announces. Returns False if it announces
-        none.
-        """
-        parts = Parts.of(notice.headers)
+    def offer(self, envelope: Envelope) -> None:
+        """Take a model or a notice from the mailbox."""
+        self.bytes_down += envelope.size
+        parts = Parts.of(envelope.headers)
+        if parts is None and SIZE in envelope.headers:
+            return  # a notice that names no parts
+        before = self.announced.envelope
+        if parts and before and before.message_id == envelope.message_id:
+            self.announced.forget(before)  # published again, perhaps because its parts were gone
+        if not self.announced.offer(envelope):
+            return
+        self._next_offset = None
+        self._end_peek()
         if parts is None:
-            return False
-        gathered = self._gathered
-        is_here = gathered is not None and gathered.parts.name == parts.name
-        if self._notice is not None and not is_here:
-            self._forget_same(notice)
-        if not self._newest.offer(notice):
-            if self._notice is None and is_here:
-                self._gathered = None  # a second copy of a model that was handed over
-        elif self._notice is None and gathered is not None and is_here:
-            self._notice = notice
-            gathered.parts = parts
-            self._look_at(notice, gathered)
-        elif self._notice is None or gathered is None or self._gone:
-            self._begin()
-        elif parts.offset <= gathered.parts.offset:
-            self._begin()  # the stream was deleted and made again
-        return True
+            self._whole.offer(envelope)
+        if self._fetch and (parts is None or _is_outdated(self._fetch, envelope, parts)):
+            self._end_fetch()
 
-    def _forget_same(self, notice: Envelope) -> None:
-        """Let a model that is published again count as new, because its first parts may be gone."""
-        newest = self._newest.envelope
-        if newest is not None and newest.message_id == notice.message_id:
-            self._newest = Newest()
+    def whole(self, newer_than: Order | None) -> Envelope | None:
+        """Returns a model above ``newer_than`` with its weights. If only a notice is here, begins
+        the download and returns None.
+        """
+        self._reuse_weights()
+        notice = self.announced.above(newer_than)
+        parts = Parts.of(notice.headers) if notice else None
+        if notice and parts and self._whole.above(newer_than) is None:
+            self._want(notice, parts)
+        return self._whole.above(newer_than)
+
+    def forget(self, envelope: Envelope) -> None:
+        """As ``WorkerPort.forget_model``."""
+        if envelope is self._whole.envelope and self._whole.order == self.announced.order:
+            self.announced = Newest()
+        self.announced.forget(envelope)
+        self._whole.forget(envelope)
+        if self.announced.envelope is None:
+            self._end_fetch()
+
+    def read_ahead(self) -> None:
+        """Fetch the next version while the ledger still stores it, if this pays."""
+        if self._next_offset is not None and self._fetch is None:
+            self._peek = Peek(self._link, self._stream, self._next_offset, self._see_next)
+            self._next_offset = None
+            self._link.call(self._peek.open)
 
     def go_on(self) -> None:
-        """After a reconnect, continue to collect the parts."""
-        if self._reader is not None:
-            self._reader.open()
+        """After a reconnect, continue the download. Only for the I/O thread."""
+        if self._fetch is not None:
+            self._fetch.download.link_up()
 
-    def _begin(self) -> None:
-        """Begin to collect the parts of the model that the newest notice announces."""
-        self._end()
-        notice = self._newest.envelope
-        parts = Parts.of(notice.headers) if notice is not None else None
-        if parts is None:
-            return
-        self._notice = notice
-        self._gathered = ReceivedParts(parts, InMemory)
-        self._reader = Consumer(
-            self._link,
-            lambda _channel: self._stream,
-            _AT_ONCE,
-            largest=LONGEST_PART_BYTES,
-            arguments={"x-stream-offset": parts.offset},
-            on_message=self._got,
-        )
-        self._reader.open()
+    def _reuse_weights(self) -> None:
+        notice = self.announced.above(self._whole.order)
+        whole = self._whole.envelope
+        if notice and whole and _have_same_weights(notice, whole):
+            head = notice.model()
+            model = whole.model()
+            if head and model:
+                content = notice.message().model_copy(update={"tensors": model.tensors})
+                self._whole.offer(joined(notice, content))
 
-    def _end(self) -> None:
-        if self._reader is not None:
-            self._reader.close()
-        self._notice = self._gathered = self._reader = None
-        self._gone = False
-
-    def _got(self, part: Envelope) -> None:
-        self._moved = True
-        reader = self._reader
-        if reader is None:
-            return  # the reader was closed
-        if reader.offset is not None:
-            reader.go_on_after(reader.offset)
-        if self._notice is None and (parts := Parts.begun(part)) is not None:
-            self._gathered = ReceivedParts(parts, InMemory)
-        gathered = self._gathered
-        if gathered is None:
-            return
-        if part.headers.get(NAME) == gathered.parts.name:
-            gathered.add(part)
-        elif self._notice is not None:
-            self._gone = True
+    def _want(self, notice: Envelope, parts: Parts) -> None:
+        fetch = self._fetch
+        if fetch is None:
+            self._begin(parts, notice)
+        elif fetch.notice is None:
+            fetch.notice = notice
+            self._finish(fetch)
+        elif fetch.download.is_gone:
+            offset = moved_to(fetch.parts.name, notice.headers)
+            if offset is not None and offset > fetch.parts.offset:
+                received = fetch.download.received
+                received.parts = replace(received.parts, offset=offset)
+                fetch.download = Download(self._link, self._stream, received, self._on_part)
+                return
             self._link.warn(
                 "the broker deleted parts of a model before they had arrived here, so this process "
-                "waits for a newer model. If this repeats, the network is too slow for this run"
+                "takes a newer model"
             )
-        if self._notice is not None:
-            self._look_at(self._notice, gathered)
+            if parts.name != fetch.parts.name:
+                self._begin(parts, notice)
 
-    def _look_at(self, notice: Envelope, gathered: ReceivedParts) -> None:
-        """Check whether all parts have arrived, or whether a missing part can no longer arrive."""
-        complete = gathered.complete
-        if complete:
-            self._done(joined(notice, gathered.take()))
-        if (complete or self._gone) and self._newest.envelope is not notice:
-            self._begin()
-        elif complete:
-            # Continue to read, because the next model's parts may come before its notice.
-            self._notice = self._gathered = None
-            self._gone = False
+    def _begin(self, parts: Parts, notice: Envelope | None) -> None:
+        download = Download(self._link, self._stream, ReceivedParts(parts, InMemory), self._on_part)
+        self._fetch = _Fetch(download, Meter("downloading", parts.size), notice, time.monotonic())
+
+    def _see_next(self, message: Envelope) -> None:
+        offset = self._peek.offset if self._peek else None
+        self._end_peek()
+        parts = Parts.of(message.headers)
+        if parts and offset is not None and AHEAD in message.headers:
+            self._begin(replace(parts, offset=offset), None)
+
+    def _on_part(self, size: int) -> None:
+        fetch = self._fetch
+        assert fetch is not None, "a download that has ended reports no parts"
+        self.bytes_down += size
+        fetch.meter.add(size)
+        is_last = fetch.has_reported and fetch.download.received.complete
+        if is_last or time.monotonic() - fetch.reported_at >= _POSITION_S:
+            fetch.has_reported = True
+            fetch.reported_at = time.monotonic()
+            self._emit(position(self._id, fetch.download.received))
+        self._finish(fetch)
+
+    def _finish(self, fetch: _Fetch) -> None:
+        download = fetch.download
+        if fetch.notice is None or not download.received.complete:
+            return
+        self._fetch = None
+        self._whole.offer(joined(fetch.notice, download.received.take()))
+        speed = fetch.meter.progress().bytes_a_second
+        pays = fetch.parts.size > _AHEAD_BYTES and speed > _AHEAD_SPEED
+        if pays and download.offset is not None and self._whole.order == self.announced.order:
+            self._next_offset = download.offset + 1
+
+    def _end_fetch(self) -> None:
+        if self._fetch is not None:
+            self._fetch.download.end()
+        self._fetch = None
+
+    def _end_peek(self) -> None:
+        if self._peek is not None:
+            self._link.call(self._peek.close)
+        self._peek = None
+
+
+def _have_same_weights(one: Envelope, other: Envelope) -> bool:
+    return WEIGHTS in one.headers and one.headers[WEIGHTS] == other.headers.get(WEIGHTS)
+
+
+def _is_outdated(fetch: _Fetch, notice: Envelope, parts: Parts) -> bool:
+    """Returns whether this newer notice makes a download useless. A newer version alone does not:
+    on a slow link, no download would ever end.
+    """
+    if parts.name == fetch.parts.name:
+        return False
+    if fetch.notice is None or parts.offset <= fetch.parts.offset:
+        return True  # another model than the one that was read ahead, or the stream is a new one
+    old = fetch.notice.model()
+    new = notice.model()
+    if old is None or new is None or old.final or _have_same_weights(fetch.notice, notice):
+        return False
+    return new.final or new.run.run_id != old.run.run_id

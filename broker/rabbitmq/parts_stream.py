@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from functools import partial
+from functools import cached_property
 
-from fluffle.broker.parts import NAME, Parts
+from fluffle.broker.parts import NAME, InMemory, Parts, ReceivedParts
 from fluffle.broker.rabbitmq.caretaker import OptionalQueue
+from fluffle.broker.rabbitmq.consumer import Consumer
+from fluffle.broker.rabbitmq.download import Download
 from fluffle.broker.rabbitmq.lead import ANSWER_S, Lead
 from fluffle.broker.rabbitmq.publisher import Publisher
 from fluffle.broker.topology import Queue
@@ -19,7 +21,11 @@ class PartsStream:
     def __init__(self, lead: Lead, stream: Queue) -> None:
         self._lead = lead
         self._stream = stream
-        self._publisher: Publisher | None = None
+        #: The size of all parts that this leader has written.
+        self.written = 0
+        segment = stream.arguments["x-stream-max-segment-size-bytes"]
+        #: How many of the last bytes the stream surely has. It deletes whole segments.
+        self.keeps: int = stream.arguments["x-max-length-bytes"] - 2 * segment
         self._finder: Publisher | None = None
 
     def exists(self) -> bool:
@@ -29,37 +35,62 @@ class PartsStream:
             self._finder = self._lead.publisher(optional.declare, optional)
         return self._finder.takes_parts(self._stream.route)
 
-    def put(self, message: Envelope) -> Parts:
-        """Send the message's parts to the stream; returns their place."""
-        route = self._stream.route
+    def put(self, message: Envelope, ahead: bool = False) -> Parts:
+        """Send the message's parts to the stream; returns their place. ahead: see ``AHEAD``."""
+        while True:
+            if parts := self._write(self._publisher.parts_for(message.size), message, 0, ahead):
+                return parts
+
+    def copy(self, parts: Parts, rest: int) -> Parts | None:
+        """Copy the last ``rest`` bytes of a message to the stream's end. Returns the place at which
+        a copy of all parts would be; None if the parts are gone.
+        """
+        link = self._lead.consuming
+        place = (parts.size - rest) // parts.length * parts.length
+
+        def is_connected() -> bool:
+            self._lead.check()
+            return link.is_up
+
+        with link.changed:
+            received = ReceivedParts(parts, InMemory, place)
+            body = Download(link, self._stream.name, received).body(is_connected)
+        return None if body is None else self._write(parts, Envelope(body[place:]), place)
+
+    @cached_property
+    def _publisher(self) -> Publisher:
         declarations = self._lead.declarations
-        stood_s = None
-        if self._publisher is None:
-            self._publisher = self._lead.publisher(
-                lambda channel: declarations.declare_also(channel, self._stream), declarations
-            )
-        while stood_s is None:
-            parts = Parts.anew(message.size)
-            self._publisher.publish(route, [parts.begin()])
-            offset = self._offset_of(parts.name)
-            if offset is not None:
-                parts = dataclasses.replace(parts, offset=offset)
-                stood_s = self._publisher.stream(route, partial(parts.cut, message))
-        return parts
+        return self._lead.publisher(
+            lambda channel: declarations.declare_also(channel, self._stream), declarations
+        )
+
+    def _write(self, parts: Parts, rest: Envelope, place: int, ahead: bool = False) -> Parts | None:
+        route = self._stream.route
+        self._publisher.publish(route, [parts.begin(ahead)])
+        offset = self._offset_of(parts.name)
+        if offset is None:
+            return None
+        parts = dataclasses.replace(parts, offset=offset - place // parts.length)
+        self.written += rest.size
+        return parts if self._publisher.stream(route, parts.cut(rest, place)) else None
 
     def _offset_of(self, name: str) -> int | None:
         """Returns the place in the stream where these parts begin; None if they were lost."""
         offsets: list[int | None] = []
 
         def see(part: Envelope) -> None:
-            if part.headers.get(NAME) == name:
+            if part.headers.get(NAME) == name and not part.size:
                 offsets.append(reader.offset)
 
         def has_arrived() -> bool:
             self._lead.check()
             return bool(offsets)
 
-        reader = self._lead.reader(self._stream, see)
+        # Unlike ``Lead.reader``, this one declares nothing, which would delay every version.
+        last = {"x-stream-offset": "last"}
+        reader = Consumer(
+            self._lead.consuming, lambda _: self._stream.name, 1, arguments=last, on_message=see
+        )
         with self._lead.following(reader):
             self._lead.changed.wait_for(has_arrived, ANSWER_S)
         return offsets[0] if offsets else None

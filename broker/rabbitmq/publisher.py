@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import chain
 from typing import Any
@@ -23,7 +23,7 @@ from pika.spec import Basic, BasicProperties
 
 from fluffle.base.sizes import human_bytes
 from fluffle.broker.errors import MessageTooLarge, Recalled
-from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, TRIAL
+from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, TRIAL, Parts
 from fluffle.broker.rabbitmq.connection import Backoff, Link
 from fluffle.broker.rabbitmq.envelopes import properties
 from fluffle.broker.rabbitmq.robust_channel import Declares, RobustChannel
@@ -33,8 +33,11 @@ from fluffle.schemas.codec import MAX_BODY_BYTES, MAX_MESSAGE_BYTES, Buffer
 
 #: How long a healthy broker takes at most to confirm a message, in seconds.
 SILENT_S = 30.0
-#: How many parts of a message may be in flight.
+#: How many parts of a message may be in flight. If a confirm takes longer than ``_QUICK_S``
+#: seconds, fewer are, because events wait behind them.
 _PARTS_AT_ONCE = 8
+_PARTS_IF_SLOW = 2
+_QUICK_S = 2.0
 
 
 class _State(Enum):
@@ -67,6 +70,8 @@ class _Outgoing:
     is_allowed: Callable[[], bool] | None = None
     #: Whether the message is sent again if no queue receives it.
     needs_queue: bool = True
+    #: In Unix time, which also passes while a machine sleeps.
+    made_at: float = field(default_factory=time.time)
 
     @property
     def settled(self) -> bool:
@@ -113,6 +118,8 @@ class Publisher(RobustChannel):
         #: Whether the last messages found no queue.
         self._astray = False
         self._routes_for_parts: set[Route] = set()
+        self._accepted_size = 0
+        self._parts_at_once = _PARTS_IF_SLOW
 
     def publish(
         self,
@@ -122,7 +129,7 @@ class Publisher(RobustChannel):
         instead: Route | None = None,
         silent: Callable[[], None] = lambda: None,
         at_once: int = 16,
-    ) -> float:
+    ) -> None:
         """Publish messages; returns when the broker has confirmed all of them. Do not call this
         method in the I/O thread.
 
@@ -132,11 +139,10 @@ class Publisher(RobustChannel):
         does not accept a message, the message is sent again, but only to this one queue.
         silent: a function that is called if a confirm takes longer than ``SILENT_S``.
         at_once: how many messages may be in flight.
-        Returns the longest time without a confirm, in seconds.
         Raises: MessageTooLarge, Recalled, and the errors of ``check``.
         """
         messages = (self._outgoing(route, envelope, expires_s, instead) for envelope in envelopes)
-        return self._confirmed(messages, silent, at_once)
+        self._confirmed(messages, silent, lambda _: at_once, at_once)
 
     def takes_parts(self, route: Route) -> bool:
         """Returns whether a queue receives parts on this route. An aggregator with too few rights
@@ -150,15 +156,24 @@ class Publisher(RobustChannel):
                 self._routes_for_parts.add(route)
         return route in self._routes_for_parts
 
+    def check_size(self, exchange: str, size: int) -> None:
+        """Raises: MessageTooLarge if the broker accepts no whole message of this size."""
+        if size > self._accepted_size:
+            trial = self._outgoing((exchange, "nowhere"), Envelope(bytes(size)))
+            trial.needs_queue = False
+            with suppress(_NoQueue):
+                self._confirmed([trial])
+            self._accepted_size = size
+
     def _confirmed(
         self,
         messages: Iterable[_Outgoing],
         silent: Callable[[], None] = lambda: None,
+        on_confirm: Callable[[_Outgoing], int] = lambda _: 1,
         at_once: int = 1,
-    ) -> float:
+    ) -> None:
+        """on_confirm: returns the new value of ``at_once``."""
         under_way: deque[_Outgoing] = deque()
-        last_settled_at = time.time()
-        longest_s = 0.0
 
         def settled() -> bool:
             self._check()
@@ -172,11 +187,10 @@ class Publisher(RobustChannel):
                         if not self.link.changed.wait_for(settled, SILENT_S):
                             silent()
                             self.link.changed.wait_for(settled)
-                        if (error := under_way.popleft().error) is not None:
-                            raise error
-                        now = time.time()
-                        longest_s = max(longest_s, now - last_settled_at)
-                        last_settled_at = now
+                        done = under_way.popleft()
+                        if done.error is not None:
+                            raise done.error
+                        at_once = on_confirm(done)
                     if outgoing:
                         under_way.append(outgoing)
                         self._waiting[outgoing.number] = outgoing
@@ -184,9 +198,8 @@ class Publisher(RobustChannel):
         finally:
             with self.link.changed:
                 self._cancel(under_way)
-        return longest_s
 
-    def whole(self, size: int, publish: Callable[[], None], cuttable: bool = True) -> bool:
+    def whole(self, size: int, publish: Callable[[], None]) -> bool:
         """Try to publish a message of this size as a whole. Returns False if the caller must send
         the message in parts.
 
@@ -200,7 +213,7 @@ class Publisher(RobustChannel):
                 return True
             except MessageTooLarge:
                 pass  # the limit is known from now on
-        if not (cuttable and self.cuts(size)):
+        if not self.cuts(size):
             raise _too_large(size, self.limit)
         return False
 
@@ -210,22 +223,37 @@ class Publisher(RobustChannel):
         """
         return LEAST_PART_BYTES <= self.limit < size <= MAX_BODY_BYTES
 
-    def stream(
-        self, route: Route, cut: Callable[[int], Iterable[Envelope]], length: int = PART_BYTES
-    ) -> float | None:
-        """Publish the parts of a message.
-
-        cut: makes parts of at most the given number of bytes. Parts have ``length`` bytes, or fewer
-        if the broker's limit is smaller. Returns the longest time without a confirm, in seconds.
-        Returns None if the broker accepts only shorter parts: then its limit is known, and the
-        caller can try again. Raises: MessageTooLarge if the broker accepts no useful parts.
-        """
+    def parts_for(self, size: int, longest: int = PART_BYTES) -> Parts:
+        """Describe new parts. Raises: MessageTooLarge if the broker accepts no useful ones."""
         if self.limit < LEAST_PART_BYTES:
             raise _too_large(LEAST_PART_BYTES, self.limit)
+        # A lost connection costs a part, which should be a small share of the message.
+        return Parts.anew(size, min(max(size // 16, PART_BYTES // 2), longest, self.limit))
+
+    def stream(
+        self,
+        route: Route,
+        parts: Iterable[Envelope],
+        on_confirm: Callable[[int, float], None] = lambda size, made_at: None,
+    ) -> bool:
+        """Publish the parts of a message. Returns False if the broker accepts only shorter parts:
+        then its limit is known, and the caller can try again.
+
+        on_confirm: gets each confirmed part's size, and a Unix time before it was sent.
+        """
+
+        def confirmed(part: _Outgoing) -> int:
+            on_confirm(len(part.body), part.made_at)
+            wanted = self._parts_at_once + (1 if time.time() - part.made_at < _QUICK_S else -1)
+            self._parts_at_once = max(_PARTS_IF_SLOW, min(wanted, _PARTS_AT_ONCE))
+            return self._parts_at_once
+
+        messages = (self._outgoing(route, part) for part in parts)
         try:
-            return self.publish(route, cut(min(length, self.limit)), at_once=_PARTS_AT_ONCE)
+            self._confirmed(messages, on_confirm=confirmed, at_once=self._parts_at_once)
         except MessageTooLarge:
-            return None
+            return False
+        return True
 
     def post(
         self,

@@ -5,9 +5,11 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import logging
+import resource
 import tempfile
 import time
 from collections import Counter, OrderedDict, deque
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -46,9 +48,9 @@ _ANY_NUMBER = 2**31
 _BIND_AGAIN_S = 5.0
 #: How many finished updates to remember.
 _REMEMBERED = 10_000
-#: How many updates to collect at the same time. Each update that is being collected needs an open
-#: file, and a process can usually have 1,024 open files.
-_MAX_TRANSFERS = 500
+#: How many open files to ask the system for. Each update that is being collected needs one, and
+#: these updates may use half of all.
+_OPEN_FILES = 10_000
 #: No parts can arrive during a long pause between two requests for updates. So at most this many
 #: seconds of each pause count towards the time limits for missing parts.
 _LONGEST_STEP_S = 5.0
@@ -126,6 +128,7 @@ class UpdatesInParts:
 
     def __init__(self, link: Link, topology: Topology, folder: Path | None) -> None:
         """folder: for the updates that are being collected."""
+        _allow_open_files()
         self.consumer = PartsConsumer(link, topology)
         #: The largest update in bytes. Updates above this limit are not kept.
         self.largest = MAX_BODY_BYTES
@@ -226,7 +229,7 @@ class UpdatesInParts:
             transfer.gathered.drop()
 
     def _begin(self, key: _Key, parts: Parts) -> Transfer:
-        if len(self._transfers) >= _MAX_TRANSFERS:
+        if len(self._transfers) >= _open_files()[0] // 2:
             without = [t for t in self._transfers.values() if not t.notices]
             if without:
                 # There are too many incomplete updates: forget one of the user who has the most of
@@ -264,6 +267,20 @@ class UpdatesInParts:
         transfer = transfer or self._begin(key, parts)
         transfer.notices.append(notice)
         return dataclasses.replace(notice, envelope=envelope, receipt=transfer)
+
+
+def _open_files() -> list[int]:
+    """Returns the present and the highest limit of this process, each at most ``_OPEN_FILES``."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return [limit if 0 <= limit < _OPEN_FILES else _OPEN_FILES for limit in limits]
+
+
+def _allow_open_files() -> None:
+    present, highest = _open_files()
+    if present < highest:
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (highest, hard))
 
 
 def _parts_of(envelope: Envelope) -> Parts | None:

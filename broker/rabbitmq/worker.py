@@ -12,25 +12,27 @@ from functools import partial
 
 from pika.channel import Channel
 
-from fluffle.broker.memory_queues import Newest, Order
+from fluffle.broker.memory_queues import Order
 from fluffle.broker.parts import (
-    LEAST_PART_BYTES,
     PART_BYTES,
-    STOOD_STILL_S,
+    InMemory,
     Parts,
+    ReceivedParts,
     is_large,
     joined,
 )
 from fluffle.broker.rabbitmq.consumer import Consumer
+from fluffle.broker.rabbitmq.download import Download
 from fluffle.broker.rabbitmq.internals import socket_of
 from fluffle.broker.rabbitmq.letterbox import RabbitMQLetterbox
 from fluffle.broker.rabbitmq.models_in_parts import ModelsInParts
 from fluffle.broker.rabbitmq.port import Port, Settings
 from fluffle.broker.rabbitmq.publisher import Publisher
-from fluffle.broker.rabbitmq.turn_in_parts import TurnInParts
+from fluffle.broker.rabbitmq.upload import Upload
 from fluffle.broker.topology import Queue
 from fluffle.broker.transport import Delivery, Envelope
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import ClientUpdate, order
+from fluffle.schemas.progress import Progress
 
 #: The number of Linux's socket option for the speed limit, for which Python has no name.
 SO_MAX_PACING_RATE = 47
@@ -58,26 +60,25 @@ class RabbitMQWorkerPort(Port):
         """Raises: BrokerUnreachable, AccessRefused."""
         super().__init__(settings, f"worker {worker_id}")
         self._worker_id = worker_id
-        self._newest = Newest()
+        self._uploads: list[Upload] = []
         self._is_paced = False
         self._mailbox: tuple[object, Queue] | None = None
         #: The order of the newest model that a turn needs and that has not arrived.
         self._owed: Order | None = None
         #: The time since which no model, and no part of a model, has arrived.
         self._owed_since = 0.0
+        self._checked_bytes = 0
         #: The mailbox is considered broken after this time, in seconds.
         self._patience_s = _DEAF_S
         find = partial(Channel.exchange_declare, exchange=self._topology.submit, passive=True)
         self._publisher = Publisher(self._publishing, find, self.user, self._check)
-        self._in_parts = ModelsInParts(
-            self._consuming, self._topology.model_parts.name, self._newest.offer
-        )
+        self._models = ModelsInParts(self._consuming, self._topology.model_parts.name, self.emit)
         self._late = Consumer(
             self._consuming,
             lambda channel: self._topology.latest_model.name,
             1,
             arguments={"x-stream-offset": "last"},
-            on_message=self._got_model,
+            on_message=self._models.offer,
         )
         # The mailbox is bound before the store is read, so any model is in one of them.
         self._mail = Consumer(
@@ -115,22 +116,36 @@ class RabbitMQWorkerPort(Port):
         links = self._consuming, self._publishing
         return RabbitMQLetterbox(*links, self._topology, self.user, self._check)
 
+    @property
+    def bytes_down(self) -> int:
+        return self._models.bytes_down
+
+    def progress(self) -> Progress | None:
+        # No lock: a display holds its own lock here, which the log needs while it holds ours.
+        uploads = self._uploads[:1]
+        return uploads[0].meter.progress() if uploads else self._models.progress
+
     def newest_model(self) -> Envelope | None:
         with self._changed:
-            return self._newest.envelope
+            return self._models.announced.envelope
+
+    def wait_notice(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
+        return self._wait_for(lambda: self._models.announced.above(newer_than), timeout_s)
 
     def wait_model(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
-        def newer() -> Envelope | None:
+        return self._wait_for(partial(self._models.whole, newer_than), timeout_s)
+
+    def _wait_for(self, find: Callable[[], Envelope | None], timeout_s: float) -> Envelope | None:
+        def found() -> Envelope | None:
             self._check()
-            return self._newest.above(newer_than)
+            return find()
 
         with self._changed:
-            return self._changed.wait_for(newer, timeout_s)
+            return self._changed.wait_for(found, timeout_s)
 
     def forget_model(self, envelope: Envelope) -> None:
         with self._changed:
-            self._newest.forget(envelope)
-            self._in_parts.forget()
+            self._models.forget(envelope)
 
     def receive_assignment(self, timeout_s: float) -> Delivery | None:
         with self._changed:
@@ -145,7 +160,8 @@ class RabbitMQWorkerPort(Port):
             self._check()
             return self._assignments.holds(notice)
 
-        body = TurnInParts(self._consuming, self._topology.turn_parts.name, parts).body(is_held)
+        received = ReceivedParts(parts, InMemory)
+        body = Download(self._consuming, self._topology.turn_parts.name, received).body(is_held)
         if body is not None:
             return dataclasses.replace(notice, envelope=joined(notice.envelope, body))
         if is_held():  # otherwise the connection was lost, and the broker delivers the turn again
@@ -161,9 +177,13 @@ class RabbitMQWorkerPort(Port):
 
     def submit(self, envelope: Envelope) -> None:
         publisher = self._publisher
-        in_parts = is_large(envelope.size) and publisher.takes_parts(self._topology.parts.route)
+        route = self._topology.parts.route
+        in_parts = is_large(envelope.size, PART_BYTES) and publisher.takes_parts(route)
         if in_parts or not publisher.whole(envelope.size, partial(self._submit, envelope)):
-            self._submit(self._submit_parts(envelope).notice(envelope))
+            self._submit_parts(envelope)
+        if envelope.type == ClientUpdate.type:
+            with self._changed:
+                self._models.read_ahead()
 
     def submit_only_if(self, is_allowed: Callable[[], bool]) -> None:
         self._publisher.may_send = is_allowed
@@ -171,22 +191,13 @@ class RabbitMQWorkerPort(Port):
     def _submit(self, envelope: Envelope) -> None:
         self._publisher.publish(self._topology.updates.route, [envelope])
 
-    def _submit_parts(self, update: Envelope) -> Parts:
-        """Send an update in parts; returns their headers.
-
-        If a part takes too long, start again with a new name and shorter parts, because an
-        aggregator does not wait forever for missing parts.
-        """
-        route = self._topology.parts.route
-        length = PART_BYTES
-        while True:
-            parts = Parts.anew(update.size)
-            stood_s = self._publisher.stream(route, partial(parts.cut, update), length)
-            if stood_s is not None:
-                if stood_s < STOOD_STILL_S:
-                    return parts
-                # With a slow network or a speed limit, one part may have needed all that time.
-                length = max(length // 4, LEAST_PART_BYTES)
+    def _submit_parts(self, update: Envelope) -> None:
+        upload = Upload(self._publisher, self._topology, update)
+        self._uploads.append(upload)
+        try:
+            upload.send()
+        finally:
+            self._uploads.remove(upload)
 
     def emit(self, envelope: Envelope) -> None:
         self._publisher.emit(self._topology.events.route, envelope)
@@ -212,7 +223,8 @@ class RabbitMQWorkerPort(Port):
             self._owed = max(owed, self._owed or owed)
 
     def _has(self, wanted: Order) -> bool:
-        return self._newest.order is not None and self._newest.order >= wanted
+        newest = self._models.announced.order
+        return newest is not None and newest >= wanted
 
     def _is_deaf(self) -> bool:
         """Returns whether an expected model is overdue. The caller holds ``changed``."""
@@ -222,7 +234,7 @@ class RabbitMQWorkerPort(Port):
         if self._has(self._owed):
             self._owed = None
             self._patience_s = _DEAF_S
-        elif self._mail.receiving or self._late.receiving or self._in_parts.receives():
+        elif self._mail.receiving or self._late.receiving or self._has_received():
             self._owed_since = now
         elif now - self._owed_since >= self._patience_s:
             self._owed_since = now
@@ -230,17 +242,20 @@ class RabbitMQWorkerPort(Port):
             return True
         return False
 
+    def _has_received(self) -> bool:
+        """Returns whether parts have arrived since the last call. A notice may wait behind them."""
+        before = self._checked_bytes
+        self._checked_bytes = self.bytes_down
+        return before != self._checked_bytes and self._models.progress is not None
+
     def _bound(self) -> None:
         self._late.open()
-        self._in_parts.go_on()
+        with self._changed:
+            self._models.go_on()
 
     def _got_mail(self, envelope: Envelope) -> None:
-        self._got_model(envelope)
+        self._models.offer(envelope)
         self._late.close()
-
-    def _got_model(self, envelope: Envelope) -> None:
-        if not self._in_parts.gather(envelope):
-            self._newest.offer(envelope)
 
     def _declare_mailbox(self, channel: Channel) -> str:
         """Declare the mailbox. Each connection has one, which survives a closed channel."""

@@ -61,8 +61,8 @@ def test_no_process_copies_a_whole_message(ready_for_parts, model):
 def test_the_long_parts_of_earlier_releases_arrive(rabbit, ready_for_parts):
     leader, worker = ready_for_parts
     update = update_of(2 * LONGEST_PART_BYTES)
-    parts = Parts.anew(update.size)
-    worker._publisher.publish(rabbit.topology.parts.route, parts.cut(update, 4 * MIB))
+    parts = Parts.anew(update.size, 4 * MIB)
+    worker._publisher.publish(rabbit.topology.parts.route, parts.cut(update))
     worker._submit(parts.notice(update))
     assert leader.receive(PATIENCE_S).envelope.body == update.body
 
@@ -78,7 +78,7 @@ def test_without_the_queues_for_parts_they_are_sent_whole(rabbit, ports, model, 
     leader.consume(8)
     # When large messages are sent, twice
     for number in (1, 2):
-        version, update = model(number, size=LARGE_BYTES), update_of(LARGE_BYTES)
+        version, update = model(number, size=LARGE_BYTES), update_of(MIB)
         leader.send_ahead(version)
         leader.publish_model(version)
         worker.submit(update)
@@ -96,20 +96,12 @@ def test_a_model_whose_parts_are_gone_arrives_when_it_is_published_again(
     leader.publish_model(model(1, size=LARGE_BYTES))
     leader._models._publish(Parts.anew(version.size).notice(version))
     worker = ports.worker(rabbit.broker)
-    until(lambda: any("deleted parts of a model" in line for line in said))
+    until(
+        lambda: (
+            worker.wait_model(None, 0) or any("deleted parts of a model" in line for line in said)
+        )
+    )
     # When the leader publishes the same model again
     leader.publish_model(version)
     # Then the worker has it
     assert worker.wait_model((STARTED, 1, 1, 0), PATIENCE_S).body == version.body
-
-
-def test_a_model_that_is_published_again_is_not_kept_twice(rabbit, ports, model, until):
-    leader, worker = ports.leader(rabbit.broker), ports.worker(rabbit.broker)
-    version = model(1, size=LARGE_BYTES)
-    leader.publish_model(version)
-    first = worker.wait_model(None, PATIENCE_S)
-    leader.send_ahead(version)
-    until(lambda: (second := worker._in_parts._gathered) is not None and second.complete)
-    leader.publish_model(version)
-    until(lambda: worker._in_parts._gathered is None)
-    assert worker.newest_model() is first

@@ -93,15 +93,18 @@ def test_a_model_in_parts_reaches_who_is_there_and_who_comes_late(broker, ports,
 
 
 def test_a_model_is_with_its_workers_before_it_is_published_and_nobody_is_told(
-    broker, ports, model, until
+    broker, ports, model, update, until, monkeypatch
 ):
-    # Given a worker that has had one in parts
+    # Given a worker on a fast link that has answered a model in parts
+    for limit in ("_AHEAD_BYTES", "_AHEAD_SPEED"):
+        monkeypatch.setattr(f"fluffle.broker.rabbitmq.models_in_parts.{limit}", 0)
     leader, worker = ports.leader(broker), ports.worker(broker)
     leader.publish_model(model(1, size=SIZE))
     assert worker.wait_model(None, PATIENCE_S)
+    worker.submit(update("u"))
     # When the next one is sent ahead, and its leader dies before it is durable
     leader.send_ahead(model(2, size=SIZE))
-    until(lambda: (ahead := worker._in_parts._gathered) is not None and ahead.complete)
+    until(lambda: worker.bytes_down > 2 * SIZE)
     assert worker.wait_model((STARTED, 1, 1, 0), 0.2) is None
     leader.close()
     # Then the worker has that of the leader after it, as soon as this one is published
@@ -120,7 +123,7 @@ def test_what_was_not_acked_comes_again_to_the_next_leader_once(broker, ports, u
     assert first.receive(PATIENCE_S).envelope.message_id == "u"
     half = large("half")
     parts = Parts.anew(half.size)
-    pieces = list(parts.cut(half, 1_000_000))
+    pieces = list(parts.cut(half))
     names = worker._topology
     worker._publisher.publish(names.parts.route, pieces[:2])
     first.close()
@@ -179,7 +182,7 @@ def test_parts_whose_sender_is_gone_are_forgotten_and_an_update_without_parts_is
     leader.consume(8)
     whole = large("u")
     parts = Parts.anew(whole.size)
-    pieces = list(parts.cut(whole, 1_000_000))
+    pieces = list(parts.cut(whole))
     worker._publisher.publish(names.parts.route, pieces[:2])
 
     def forgotten():
@@ -214,7 +217,7 @@ def test_an_update_whose_parts_are_still_to_come_is_passed_by_others(broker, por
     others = [leader.receive(PATIENCE_S) for _ in range(3)]
     # Then the others come, and it does as soon as it is whole, once
     assert [got.envelope.message_id for got in others] == ["a", "b", "c"]
-    pieces = list(parts.cut(whole, 1_000_000))
+    pieces = list(parts.cut(whole))
     worker._publisher.publish(worker._topology.parts.route, pieces)
     assert leader.receive(PATIENCE_S).envelope.body == whole.body
     assert leader.receive(0.3) is None

@@ -13,11 +13,10 @@ from pika.exceptions import ChannelClosedByBroker
 
 from fluffle.base.sizes import MIB
 from fluffle.broker import Delivery, Envelope
-from fluffle.broker.parts import PART_BYTES, Parts
+from fluffle.broker.parts import Parts
 from fluffle.broker.rabbitmq.aggregator import RabbitMQAggregatorPort
 from fluffle.broker.rabbitmq.publisher import Publisher
 from fluffle.broker.rabbitmq.updates_in_parts import Part, UpdatesInParts
-from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
 from fluffle.broker.topology import Topology
 
 
@@ -29,7 +28,7 @@ def test_parts_that_are_on_the_disk_are_not_in_memory(tmp_path):
     updates, whole = UpdatesInParts(link(), Topology(), tmp_path), Envelope(bytes(16 * MIB))
     tracemalloc.start()
     try:
-        for tag, piece in enumerate(Parts.anew(whole.size).cut(whole, MIB)):
+        for tag, piece in enumerate(Parts.anew(whole.size).cut(whole)):
             updates.keep(Delivery(piece, 0, tag))
         del piece
         assert tracemalloc.get_traced_memory()[0] < 2 * MIB
@@ -43,7 +42,7 @@ def test_who_begins_many_updates_ends_neither_others_nor_us(tmp_path):
     updates, whole = UpdatesInParts(link(), Topology(), tmp_path), Envelope(bytes(2), user_id="a")
 
     def begin(user):
-        part = next(Parts.anew(whole.size).cut(whole, 1))
+        part = next(Parts.anew(whole.size, 1).cut(whole))
         updates.keep(Delivery(dataclasses.replace(part, user_id=user), 0, 1))
 
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -74,25 +73,10 @@ def test_a_limit_that_is_learnt_while_parts_are_made_makes_them_shorter():
     publisher = Publisher(link(), lambda channel: None, None, lambda: None)
     said = "PRECONDITION_FAILED - message size 3000 is larger than configured max size 1000"
 
-    def cut(length):
+    def cut():
         yield Envelope(bytes(3000))
         publisher.lost(ChannelClosedByBroker(406, said))
         yield Envelope(bytes(3000))
 
-    assert publisher.stream(("exchange", "key"), cut) is None
+    assert not publisher.stream(("exchange", "key"), cut())
     assert publisher.limit == 1000
-
-
-def test_parts_get_shorter_where_one_takes_longer_than_an_aggregator_waits():
-    # Given a site that sends 10 kB a second
-    port, tried = object.__new__(RabbitMQWorkerPort), []
-
-    def stream(route, cut, length=PART_BYTES):
-        tried.append(length)
-        assert len(tried) < 10, "it begins again for ever"
-        return length / 10_000
-
-    port._topology, port._publisher = Topology(), SimpleNamespace(stream=stream)
-    # Then its update is on its way in the end
-    assert port._submit_parts(Envelope(bytes(10))).size == 10
-    assert tried[0] == PART_BYTES

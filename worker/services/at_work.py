@@ -18,6 +18,8 @@ LONG_S = 2.0
 #: The time in seconds after which a worker reports a long training again. At the same
 #: interval, a worker without long trainings reports that it is alive.
 AGAIN_S = 60.0
+#: The same during a transfer, whose progress people watch.
+OFTEN_S = 5.0
 
 
 class AtWork:
@@ -45,9 +47,11 @@ class AtWork:
             with self._lock:
                 del self._due[turn]
 
-    def news(self) -> list[str | None]:
+    def news(self, transfers: bool = False) -> list[str | None]:
         """Returns the clients whose training takes long and should be reported to the aggregator
         now. If an entry is None, the worker should only report that it is alive.
+
+        transfers: whether the worker is downloading or uploading.
         """
         now = self._clock()
         found = list[str | None]()
@@ -56,7 +60,7 @@ class AtWork:
                 if now >= due:
                     self._due[turn] = client, now + AGAIN_S
                     found.append(client)
-        if not found and now - self._quiet_since >= AGAIN_S:
+        if not found and now - self._quiet_since >= (OFTEN_S if transfers else AGAIN_S):
             found.append(None)
         if found:
             self._quiet_since = now

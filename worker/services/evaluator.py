@@ -17,7 +17,7 @@ from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.answers import failed_update, initial_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import evaluation_of, measured
-from fluffle.worker.services.incoming import models, tell_unable
+from fluffle.worker.services.incoming import models, tell_unable, with_weights
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.training.interface import LocalTrainer
@@ -58,20 +58,22 @@ class Cadence:
         self._ended = (model.run, model.attempt)
         return seen is not None and seen[0] == model.run and seen[1] < model.attempt
 
-    def due(self, model: GlobalModel) -> bool:
-        """Returns whether to evaluate this model. If the result is True, the model counts as
-        evaluated after this call.
-        """
+    def wants(self, model: GlobalModel) -> bool:
+        """Returns whether to evaluate this model."""
         every = model.plan.evaluation.every_updates
         if not self.knows(model):
             self._run_id = model.run.run_id
             self._version = -1
+        if not every:
+            return False
         if model.version == self._version:
-            due = model.final and not self._has_test
-        else:
-            since = model.updates - self._updates  # below 0 if the run was restored from a copy
-            due = model.final or self._version < 0 or not 0 <= since < every
-        if not every or not due:
+            return model.final and not self._has_test
+        since = model.updates - self._updates  # below 0 if the run was restored from a copy
+        return model.final or self._version < 0 or not 0 <= since < every
+
+    def due(self, model: GlobalModel) -> bool:
+        """As ``wants``. If the result is True, the model counts as evaluated after this call."""
+        if not self.wants(model):
             return False
         self._version = model.version
         self._updates = model.updates
@@ -127,13 +129,20 @@ class EvaluatorService(Service):
                 continue
             if not cadence.knows(model):
                 self._log_presence("%s joined run %s", self._id, model.run.run_id)
-            if cadence.due(model) and (evaluation := self._evaluate(model)) is not None:
-                cadence.measured(evaluation)
+            if cadence.wants(model):
+                self._fetch_and_evaluate(model, cadence)
             if model.final:
                 outlook = "; waiting for the next" if self._stay else ""
                 self._log_presence(f"run {model.run.run_id} is over{outlook}")
                 if not self._stay:
                     return
+
+    def _fetch_and_evaluate(self, model: GlobalModel, cadence: Cadence) -> None:
+        whole = with_weights(model, self._port, self._id, self._shutdown.told)
+        if whole is None or not cadence.knows(whole):
+            return
+        if cadence.due(whole) and (evaluation := self._evaluate(whole)) is not None:
+            cadence.measured(evaluation)
 
     def _initialise(self, model: GlobalModel) -> None:
         """Build version 0 for a run that has only resident clients. A run without pooled clients

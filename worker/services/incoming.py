@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import DecodeError, Event, GlobalModel
-from fluffle.schemas.messages import RunStamp, order
+from fluffle.schemas.messages import ModelNotice, RunStamp, order
 
 _log = logging.getLogger(__name__)
 
@@ -23,23 +23,46 @@ _LOOK_UP_S = 0.5
 def models(
     port: WorkerPort, worker: str, stop: threading.Event
 ) -> Iterator[tuple[GlobalModel, int] | None]:
-    """Yields each newer model and its size in bytes, until ``stop`` is set. Yields None from
-    time to time while no model arrives.
+    """Yields each newer model, and the bytes that have arrived since the last one, until ``stop``
+    is set. Yields None from time to time while no model arrives. A large model is only a notice:
+    see ``with_weights``.
 
     Messages that are not models are reported to the aggregator.
     """
     newest = None
+    counted = 0
     while not stop.is_set():
-        envelope = port.wait_model(newest, _LOOK_UP_S)
-        model = envelope.model() if envelope is not None else None
+        envelope = port.wait_notice(newest, _LOOK_UP_S)
         if envelope is None:
             yield None
-        elif model is None:
-            port.forget_model(envelope)
-            tell_no_model(port, envelope, worker)
-        else:
+        elif model := _model_in(envelope, port, worker):
             newest = order(envelope.headers)
-            yield model, envelope.size
+            received = port.bytes_down - counted
+            counted += received
+            yield model, received
+
+
+def with_weights(
+    model: GlobalModel, port: WorkerPort, worker: str, stop: threading.Event
+) -> GlobalModel | None:
+    """Returns this model or a newer one with its weights, after a download if necessary. Returns
+    None if ``stop`` is set first, or if the download is no model.
+    """
+    if not isinstance(model, ModelNotice):
+        return model
+    started, epoch, version, attempt = order(model.headers())
+    while not stop.is_set():
+        if envelope := port.wait_model((started, epoch, version, attempt - 1), _LOOK_UP_S):
+            return _model_in(envelope, port, worker)
+    return None
+
+
+def _model_in(envelope: Envelope, port: WorkerPort, worker: str) -> GlobalModel | None:
+    model = envelope.model()
+    if model is None:
+        port.forget_model(envelope)
+        tell_no_model(port, envelope, worker)
+    return model
 
 
 def tell_no_model(port: WorkerPort, envelope: Envelope, worker: str) -> None:

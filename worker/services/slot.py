@@ -34,7 +34,7 @@ from fluffle.schemas import (
     RunStamp,
     UserError,
 )
-from fluffle.schemas.messages import order
+from fluffle.schemas.messages import ModelNotice, order
 from fluffle.schemas.tables.steps import Noise
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_slot_trainer
@@ -49,6 +49,7 @@ from fluffle.worker.services.answers import (
 )
 from fluffle.worker.services.at_work import AtWork
 from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.incoming import with_weights
 from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated import SimulatedDevices
@@ -203,7 +204,7 @@ class Slot:
                         return self._initialise(assignment, plan)
                 case steps.Fetch(seen):
                     with self._span.start("wait for model"):
-                        return self._fetch(seen)
+                        return self._fetch(assignment, seen)
                 case steps.Available(next_start):
                     return self._wait_for_device(next_start, assignment.run)
                 case steps.Wait(seconds):
@@ -243,7 +244,18 @@ class Slot:
         except BaseException as error:
             contained(error)  # the first turn reports the problem
 
-    def _fetch(self, seen: GlobalModel | None) -> GlobalModel | None:
+    def _fetch(self, assignment: Assignment, seen: GlobalModel | None) -> GlobalModel | None:
+        """Returns the newest model. It has its weights if the turn can train it."""
+        while isinstance(model := self._newer_than(seen), ModelNotice):
+            if steps.verdict(assignment, model) != "train":
+                break
+            with self._worker.turnstile.aside(self._port):
+                whole = with_weights(model, self._port, self._worker.worker_id, self._stop)
+            if whole is not None:
+                return whole
+        return model
+
+    def _newer_than(self, seen: GlobalModel | None) -> GlobalModel | None:
         envelope = self._port.newest_model()
         while not self._stop.is_set():
             model = envelope.model() if envelope else None
@@ -254,7 +266,7 @@ class Slot:
                 envelope = None
             newest = order(envelope.headers) if envelope else None
             with self._worker.turnstile.aside(self._port):  # turns of other runs may train now
-                envelope = self._port.wait_model(newest, _LOOK_UP_S) or envelope
+                envelope = self._port.wait_notice(newest, _LOOK_UP_S) or envelope
         return None
 
     def _wait_for_device(self, next_start: Callable[[float], float], run: RunStamp) -> bool:

@@ -21,7 +21,8 @@ from typing import Any
 from fluffle.base.cores import cores
 from fluffle.base.memory import lack_of_memory
 from fluffle.broker import Closed, Envelope
-from fluffle.schemas import Event, GlobalModel, RunStamp
+from fluffle.schemas import Event, GlobalModel, RunStamp, encoded_size
+from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.run_status import TRAINED_ON
 from fluffle.worker.engines.hardware import device_in_use
 from fluffle.worker.services.incoming import models
@@ -94,7 +95,7 @@ class WorkerService(Service):
         stay: wait for the next run when a run ends.
         beside_aggregator: whether both write into one log. Then only the aggregator says that this
             worker has joined or left.
-        on_model: a function (model, size in bytes) that is called for every model that arrives.
+        on_model: called with every model or notice, and the bytes received since the last one.
         """
         self.worker_id = shared.worker_id
         self._slots = slots
@@ -105,7 +106,7 @@ class WorkerService(Service):
         self._on_model = on_model
         self._shutdown = shared.shutdown
         self._shared = replace(shared, take_received=self._take_received)
-        self._received = 0
+        self._reported_bytes = 0
         self._told_devices: set[str | None] = set()
         self._lock = threading.Lock()
 
@@ -120,19 +121,18 @@ class WorkerService(Service):
                 self.stop()
 
     def _watch_models(self) -> None:
-        """Count the models that arrive, and return when this worker's run has ended."""
+        """Report to the aggregator, and return when this worker's run has ended."""
         joined = None
         for arrived in models(self._shared.port, self.worker_id, self._shutdown.told):
             if joined is not None:
                 self._tell(joined)
             if arrived is None:
                 continue
-            model, size = arrived
-            with self._lock:
-                self._received += size
-            self._on_model(model, size)
+            model, received = arrived
+            self._on_model(model, received)
             if not model.final and joined != model.run:
                 self._join(model, joined)
+                size = model.size if isinstance(model, ModelNotice) else encoded_size(model)
                 if lack := lack_of_memory(size, _SLOT_COPIES * self._slots, "WORKER_MEMORY"):
                     _log.warning("%s", lack)
                 joined = model.run
@@ -162,7 +162,7 @@ class WorkerService(Service):
         """Report to the aggregator which trainings take long, or that this worker is alive."""
         for device in {device_in_use(), *self._processes.devices} - self._told_devices:
             self._emit(run, device, kind="joined", slots=self._slots)
-        for client in self._shared.at_work.news():
+        for client in self._shared.at_work.news(self._shared.port.progress() is not None):
             kind = "joined" if client is None else "training"
             self._emit(run, kind=kind, client=client, slots=self._slots)
 
@@ -170,7 +170,11 @@ class WorkerService(Service):
         device = device or device_in_use()
         self._told_devices.add(device)
         event = Event(run=run, worker=self.worker_id, **about)
-        self._shared.port.emit(Envelope.of(event, {TRAINED_ON: device} if device else None))
+        progress = self._shared.port.progress()
+        headers = progress.headers() if progress else {}
+        if device:
+            headers[TRAINED_ON] = device
+        self._shared.port.emit(Envelope.of(event, headers))
 
     # ---- one slot
 
@@ -184,8 +188,8 @@ class WorkerService(Service):
     def _take_received(self) -> int:
         """Returns how many bytes of models arrived since the previous call."""
         with self._lock:
-            received = self._received
-            self._received = 0
+            received = self._shared.port.bytes_down - self._reported_bytes
+            self._reported_bytes += received
         return received
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fluffle.schemas import (
+    GlobalModel,
     Plan,
 )
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.incoming import with_weights
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.run_record import run_record
@@ -41,6 +43,18 @@ class SiteContext:
         self.tasks = PerPlan(self._open_and_record)
         self.trainers = PerPlan(make_trainer)
         self._open_task = open_task
+        self._counted_bytes = 0
+
+    def with_weights(self, model: GlobalModel) -> GlobalModel | None:
+        """Returns this model or a newer one of its run, with weights; None if there is none."""
+        whole = with_weights(model, self.gate, self.client, self.shutdown.told)
+        return whole if whole and whole.run.run_id == model.run.run_id else None
+
+    def take_received(self) -> int:
+        """Returns how many bytes of models have arrived since the last call."""
+        received = self.gate.bytes_down - self._counted_bytes
+        self._counted_bytes += received
+        return received
 
     def choose_task(self, plan: Plan) -> None:
         """Raises: OtherTask if the site must not train this task; UserError."""

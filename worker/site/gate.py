@@ -59,6 +59,7 @@ from fluffle.schemas import (
 from fluffle.schemas.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.facts import HEADER
 from fluffle.schemas.letters import Letter
+from fluffle.schemas.progress import Progress
 from fluffle.schemas.site_metrics import site_of
 from fluffle.schemas.tables.steps import Clip
 from fluffle.worker.services.masker import Masker
@@ -198,18 +199,36 @@ class Gate:
         """The model that this gate has returned last."""
         return self._newest
 
+    @property
+    def bytes_down(self) -> int:
+        """As ``WorkerPort.bytes_down``."""
+        return self._port.bytes_down
+
+    def progress(self) -> Progress | None:
+        """As ``WorkerPort.progress``."""
+        return self._port.progress()
+
+    def wait_notice(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
+        """As ``WorkerPort.wait_notice``. Returns None if the policy forbids sending now."""
+        return self._if_open(self._port.wait_notice, newer_than, timeout_s)
+
     def wait_model(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
-        """Waits for a model that is newer than ``newer_than``, and returns the newest model.
-        Returns None if no such model arrives within ``timeout_s``, or if the policy forbids sending
-        now.
-        """
+        """As ``WorkerPort.wait_model``. Returns None if the policy forbids sending now."""
+        return self._if_open(self._port.wait_model, newer_than, timeout_s)
+
+    def _if_open(
+        self,
+        wait: Callable[[Order | None, float], Envelope | None],
+        newer_than: Order | None,
+        timeout_s: float,
+    ) -> Envelope | None:
         self._refresh()
         closed = self._closed()
         if closed:
             self._say(f"{closed}; waiting")
             time.sleep(timeout_s)
             return None
-        return self._received(self._port.wait_model(newer_than, timeout_s))
+        return self._received(wait(newer_than, timeout_s))
 
     def receive_letter(self) -> Envelope | None:
         """Returns a letter that the site has never received before, and writes it to the audit log.
@@ -307,7 +326,8 @@ class Gate:
         # Only the site's own thread reads a changed policy. Until then, nothing leaves.
         if self._shut() or (self._file is not None and self._file.look() != self._file.content):
             return False
-        envelope = Envelope.of(event)
+        progress = self.progress()
+        envelope = Envelope.of(event, progress.headers() if progress else None)
         if not is_logged:
             self._log("event", envelope, repeats=True)
         self._port.emit(envelope)

@@ -24,6 +24,7 @@ from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import GlobalModel, Tensors, tensors_sha256
 from fluffle.schemas.encoding import ENCODING_SUFFIX
+from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.tensors import model_groups
 from fluffle.worker.data.declared import names_of
 from fluffle.worker.data.journal import JOURNAL
@@ -62,7 +63,9 @@ class KeptModel:
         self.folder = models / model.run.run_id
         self._model = model
         self._weights = model_groups(model.tensors)
-        self._sha256 = tensors_sha256(self._weights)
+        self._sha256 = (
+            model.sha256 if isinstance(model, ModelNotice) else tensors_sha256(self._weights)
+        )
 
     def is_stored(self) -> bool:
         """Returns whether the site has this version. A run that was extended has a new one."""

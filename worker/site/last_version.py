@@ -15,6 +15,7 @@ from fluffle.schemas import (
     Plan,
     UserError,
 )
+from fluffle.schemas.messages import ModelNotice
 from fluffle.worker.site.comparison import Candidate, Comparison, compared
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.held_out import measure
@@ -47,6 +48,12 @@ def keep_last_version(
     lacking = f"the last version of run {model.run.run_id}"
     try:
         site.choose_task(plan)
+        if isinstance(model, ModelNotice):
+            whole = site.with_weights(model)
+            if whole is None or not whole.final:
+                raise UserError("its download did not end")
+            keep_last_version(site, whole, folder, part)
+            return
         plan = site.task_choice.own_plan(plan)
         task = site.tasks.of(plan)
         states = SiteStates(site.states, model.run.run_id, site.client)

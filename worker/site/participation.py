@@ -111,7 +111,12 @@ class Participation:
         drive(turn_of(turn), do)
         return self.contribution.withheld == withheld
 
+    def count_received(self) -> None:
+        """Add the models that have arrived to the contribution."""
+        self.contribution.bytes_down += self._site.take_received()
+
     def _train(self, step: Train) -> Training:
+        self.count_received()
         training = train(self._site, step, self.contribution.bytes_down - self._reported_bytes)
         self._reported_bytes = self.contribution.bytes_down
         if metric := training.metric:

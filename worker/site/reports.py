@@ -8,11 +8,8 @@ from contextlib import contextmanager, suppress
 
 from fluffle.broker import Closed
 from fluffle.schemas import Event, RunStamp, UserError
-from fluffle.worker.services.at_work import LONG_S
+from fluffle.worker.services.at_work import LONG_S, OFTEN_S
 from fluffle.worker.site.gate import Gate
-
-#: The time between two reports, in seconds.
-EVERY_S = 5.0
 
 
 @contextmanager
@@ -27,7 +24,7 @@ def reporting(gate: Gate, run: RunStamp, client: str) -> Iterator[None]:
         with suppress(Closed, UserError):  # the site's own thread meets the same error
             while not done.wait(pause_s):
                 is_logged |= gate.report(event, is_logged)
-                pause_s = EVERY_S
+                pause_s = OFTEN_S
 
     thread = threading.Thread(target=report, name="reports", daemon=True)
     thread.start()

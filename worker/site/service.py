@@ -5,7 +5,7 @@ version.
       ^             ├─ does not admit this site: log why; leave, or keep waiting
       │             ├─ of a task that is not approved: tell the aggregator; leave, or keep waiting
       │             ├─ without weights, or already answered: keep waiting
-      │             └─ else: measure it ─> train ─> measure the result ─> submit, confirmed
+      │             └─ else: download ─> measure ─> train ─> measure ─> submit, confirmed
       └──────────────────────────────────────────────────────────────────────────────┘
 
 An update has tensors of the model's shapes, the number of training examples, the training's loss
@@ -100,7 +100,7 @@ class ResidentService(Service):
         models_folder: where the site stores the last version of each run. Default: nowhere.
         studies: the site's studies. Without them, the site trains only this process's task.
         secret: fixes the random numbers of trainings, and the noise of statistics.
-        on_model: called for every model that arrives, with the model and its size in bytes.
+        on_model: called with every model or notice, and the bytes received since the last one.
         on_turn: called with every answer that was sent.
         open_task: a function that reads the site's data, and returns the plan's task.
         """
@@ -154,7 +154,7 @@ class ResidentService(Service):
                 if has_news and self._gate.is_open:
                     has_news = False
                     if arrived is None and self._unanswered is not None:
-                        self._take_part(self._unanswered, 0)
+                        self._take_part(self._unanswered)
                 # Letters come first, because one may propose the study of this model.
                 while not self._shutdown.told.is_set() and (letter := self._gate.receive_letter()):
                     self._on_letter(letter)
@@ -180,7 +180,7 @@ class ResidentService(Service):
             self._part.hear_verdicts()
         run_id = model.run.run_id
         if model.final:
-            return self._on_final(model, size)
+            return self._on_final(model)
         if not model.plan.admits(self._client):
             self._wait_for_list(
                 f"run {run_id} does not admit {self._client}. The organiser must add this name "
@@ -188,30 +188,42 @@ class ResidentService(Service):
             )
             return False
         self._outside = None
-        self._take_part(model, size)
+        self._take_part(model)
         return False
 
-    def _take_part(self, model: GlobalModel, size: int) -> None:
+    def _take_part(self, model: GlobalModel) -> None:
+        part = self._owes_answer(model)
+        if part is None:
+            return
+        with reporting(self._gate, model.run, self._client):
+            whole = self._site.with_weights(model)
+            if whole is None or whole.final or not whole.plan.admits(self._client):
+                return
+            # During a download, the policy or an approval may have changed.
+            if whole is model or self._owes_answer(whole):
+                self._contribute(part, whole)
+
+    def _owes_answer(self, model: GlobalModel) -> Participation | None:
+        """Returns the site's part in the run, if the site may and should train this model."""
         if refusal := self._refusal(model):
             self._unanswered = model
             self._refuse(refusal)
-            return
+            return None
         if not self._accepts_task(model):
-            return
+            return None
         if used_up := self._gate.used_up("trainings"):
             self._unanswered = model
             self._decline(model, used_up)
             self._refuse(f"run {model.run.run_id}: {used_up}", waits=True)
-            return
+            return None
         self._declined = None
         part = self._part_in(model) or self._begin(model)
-        part.contribution.bytes_down += size
-        if not part.needs_training(model):
-            return
+        return part if part.needs_training(model) else None
+
+    def _contribute(self, part: Participation, model: GlobalModel) -> None:
         try:
-            with reporting(self._gate, model.run, self._client):
-                if not part.contribute(model, self._accepts_task):
-                    self._unanswered = model
+            if not part.contribute(model, self._accepts_task):
+                self._unanswered = model
         except CannotLoad as error:
             self._refuse(describe(error))
         except Recalled:
@@ -316,11 +328,9 @@ class ResidentService(Service):
         self._gate.emit(Envelope.of(event, {CHECKS_TASK: 1}))
         return self._part
 
-    def _on_final(self, model: GlobalModel, size: int) -> bool:
+    def _on_final(self, model: GlobalModel) -> bool:
         """Returns True if the service should end."""
         part = self._part_in(model)
-        if part is not None:
-            part.contribution.bytes_down += size
         if self._final != (model.run.run_id, model.version):
             self._final = model.run.run_id, model.version
             keep_last_version(self._site, model, self._models_folder, part)
@@ -341,5 +351,6 @@ class ResidentService(Service):
 
     def _sum_up(self) -> None:
         if self._part is not None:
+            self._part.count_received()
             _log.info(self._part.contribution.summary())
         self._part = None

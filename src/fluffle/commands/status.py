@@ -99,6 +99,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         "dropouts": now.dropouts,
         "metrics": now.of_model,
         "trained_on": trained_on(folder),
+        "transfers": live.transfers if live else {},
         "best_version": best[0] if best else None,
         "warning": decline_warning(decline, folder),
         "folder_bytes": sum(_sizes_in(folder)),
@@ -144,6 +145,7 @@ def of_broker(url: str, federation: str) -> dict[str, Any]:
             "of_versions": live.of_versions,
             "at": live.at,
             "trained_on": sorted({worker.trained_on for worker in live.present} - {""}),
+            "transfers": live.transfers,
             "waits": without_leader.get(live.ended) or why_it_waits(live),
         },
     }
@@ -164,6 +166,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         ("waits", run["waits"] or None),
         ("version", f"{run['versions']} of {run['of_versions']}, made {_ago(run['made_at'])}"),
         ("updates", f"{run['updates_counted']} counted, {rejected}"),
+        *run["transfers"].items(),
         ("lost", f"{run['failures']} failures, {run['dropouts']} dropouts"),
         *failed_client_rows(run["failed_clients"]),
         ("trained on", ", ".join(run["trained_on"]) or None),
@@ -221,6 +224,7 @@ def _print_broker(console: Console, broker: dict[str, Any]) -> None:
         state += [("waits", live["waits"])] if live["waits"] else []
         where = f"{live['version']} of {live['of_versions']}"
         state.append(("version", f"{where}, reported {_ago(live['at'])} by host {live['host']}"))
+        state += live["transfers"].items()
         if live["trained_on"]:
             state.append(("trains on", ", ".join(live["trained_on"])))
     unseen = list(broker["unseen"])

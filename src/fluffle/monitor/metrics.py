@@ -294,7 +294,7 @@ class WorkerMetrics:
         gauge("slots", "Clients that are trained at the same time.").set(slots)
 
     def on_model(self, model: GlobalModel, size: int) -> None:
-        """Record a received global model of ``size`` bytes."""
+        """Record a new global model, and the bytes that have arrived since the last one."""
         self._received.inc(size)
         self._version.set(model.version)
 

@@ -116,6 +116,8 @@ def _why_busy(live: RunStatus) -> str:
 def _why_silent(live: RunStatus) -> str:
     if live.in_flight is not None or live.pause_s < max(_SOON_S, _LONGER * live.longest_pause_s):
         return ""
+    if live.transfers:
+        return ""
     by, unit = seconds_unit(live.pause_s)
     return (
         f"No site has answered for {live.pause_s / by:.0f} {unit}. The sites have stopped, cannot "

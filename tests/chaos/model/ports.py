@@ -179,6 +179,15 @@ class FaultyWorkerPort:
                 return envelope
             self._world.scheduler.wait(until)
 
+    wait_notice = wait_model
+
+    @property
+    def bytes_down(self) -> int:
+        return self.inner.bytes_down
+
+    def progress(self) -> None:
+        return None
+
     def receive_assignment(self, timeout_s: float) -> Delivery | None:
         until = self._world.scheduler.now + timeout_s
         self._reach("receive_assignment")

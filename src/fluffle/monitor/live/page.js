@@ -188,6 +188,7 @@ function inHand(live) {
   made.push(meter('open buffer', live.filled, live.goal, live.phase === 'initialising' ? 'waiting for version 0'
     : live.trigger === 'deadline' ? `${count(live.filled)} updates`
       : `${count(live.filled)} of ${count(live.goal)}${what}${more}`, 'hand'));
+  for (const [name, text] of live.transfers) made.push(meter(name, Number(/(\d+) %/.exec(text)?.[1] ?? 0), 100, text, 'hand'));
   if (live.in_flight === null) return made;
   const waits = live.depths.assignments?.ready ?? 0;
   made.push(meter('clients in flight', live.in_flight, live.concurrency,

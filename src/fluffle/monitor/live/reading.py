@@ -275,6 +275,7 @@ def for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
         **live.model_dump(exclude={"turns", "present"}),
         "at": live.at + shift_s,
         "waits": why_it_waits(live),
+        "transfers": [[_cut(name), _cut(text, _TEXT)] for name, text in live.transfers.items()],
         "turns": [[_cut(t.client), t.version, t.for_s, _cut(t.worker or "")] for t in live.turns],
         "present": [
             [_cut(one.name), one.slots, one.heard_at + shift_s, _cut(one.trained_on, _TEXT)]

@@ -1,0 +1,32 @@
+"""Measures the progress and the speed of a transfer."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+
+from fluffle.schemas.progress import Progress
+
+#: The speed is that of this many last parts, so that it recovers after an outage.
+_RECENT = 16
+
+
+class Meter:
+    """One thread adds the bytes, and any thread may read the progress."""
+
+    def __init__(self, activity: str, size: int) -> None:
+        self._activity = activity
+        self._size = size
+        #: Times, each with the bytes that had passed until then.
+        self._marks = deque([(time.monotonic(), 0)], maxlen=_RECENT)
+
+    def add(self, size: int) -> None:
+        """Count a part that has arrived."""
+        self._marks.append((time.monotonic(), self._marks[-1][1] + size))
+
+    def progress(self) -> Progress:
+        """Returns the present state."""
+        since, before = self._marks[0]
+        done = self._marks[-1][1]
+        speed = (done - before) / max(time.monotonic() - since, 1e-3)
+        return Progress(self._activity, min(100, 100 * done // self._size), int(speed))

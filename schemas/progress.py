@@ -1,0 +1,32 @@
+"""How far a download or an upload is. Events carry this in a header, for displays only."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple, Self
+
+HEADER = "transfer"
+_FORMAT = re.compile(r"(downloading|uploading) ([0-9]{1,2}|100) ([0-9]{1,12})")
+
+
+class Progress(NamedTuple):
+    """The state of one transfer."""
+
+    #: "downloading" or "uploading".
+    activity: str
+    percent: int
+    bytes_a_second: int
+
+    @classmethod
+    def of(cls, headers: Mapping[str, int | str]) -> Self | None:
+        """Read an event's headers. Returns None if they describe no transfer."""
+        found = _FORMAT.fullmatch(str(headers.get(HEADER, "")))
+        return cls(found[1], int(found[2]), int(found[3])) if found else None
+
+    def headers(self) -> dict[str, int | str]:
+        """Returns the header that ``of`` reads."""
+        return {HEADER: f"{self.activity} {self.percent} {self.bytes_a_second}"}
+
+    def __str__(self) -> str:
+        return f"{self.activity}, {self.percent} %, {self.bytes_a_second * 8 / 1e6:,.1f} Mbit/s"

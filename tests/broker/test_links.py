@@ -1,0 +1,220 @@
+"""Slow and breaking links, through a relay that counts the bytes."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+
+from fluffle.base.sizes import MIB
+from fluffle.broker import Envelope, MessageTooLarge
+from fluffle.broker.rabbitmq.broker import RabbitMQBroker
+from fluffle.broker.topology import Topology
+from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, tensors_sha256
+from fluffle.schemas.messages import order
+from fluffle.schemas.tables.secure import SecurePlan
+from fluffle.worker.services.evaluator import EvaluatorService
+from fluffle.worker.services.shutdown import Shutdown
+from fluffle.worker.services.slot import SlotContext
+from fluffle.worker.services.worker import WorkerService
+from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.service import ResidentService
+from tests.broker.conftest import PATIENCE_S, STARTED
+from tests.broker.test_large import update_of
+
+pytestmark = pytest.mark.rabbitmq
+
+RUN = RunStamp(run_id="run", run_started=STARTED, epoch=1)
+SIZE = 2 * MIB
+TASK = f"""
+import numpy as np
+from fluffle import ArrayTask
+
+class Plain(ArrayTask):
+    def weights(self):
+        return {{"w": np.zeros({SIZE // 4}, np.float32)}}
+    def train(self, weights, client, rng, state):
+        return {{"w": weights["w"] + 1}}, 10, {{}}, None
+    def evaluate(self, weights):
+        return {{"loss": 1.0}}
+"""
+TABLES = {
+    "task": {"name": "plain.py:Plain", "clients": 2},
+    "participation": {"residents": ["far"], "identity": "none"},
+}
+PLAN = Plan.of(Experiment.model_validate(TABLES), "delta")
+SECURE = SecurePlan(helper_key="ab" * 32, min_clients=2, max_weight=1, max_value=1.0, scale=1.0)
+MASKED = PLAN.model_copy(update={"secure": SECURE})
+
+
+def version(number, size=SIZE, plan=PLAN, **fields):
+    tensors = {"trainable/w": np.random.default_rng(number).random(size // 4, np.float32)}
+    return Envelope.of(GlobalModel(run=RUN, version=number, plan=plan, tensors=tensors, **fields))
+
+
+@pytest.fixture
+def leader(rabbit, ports, tmp_path, monkeypatch):
+    (tmp_path / "plain.py").write_text(TASK)
+    monkeypatch.setenv("FLUFFLE_TASK", str(tmp_path))
+    port = ports.leader(rabbit.broker)
+    port.consume(8)
+    return port
+
+
+@pytest.fixture
+def far(proxy, leader, ports, rabbit, federation, until):
+    """A worker's port behind the relay."""
+    port = ports.worker(RabbitMQBroker(proxy.url, federation))
+    until(lambda: port._publisher.takes_parts(rabbit.topology.parts.route))
+    return port
+
+
+@pytest.fixture
+def announce(leader, far, until):
+    def publish(model):
+        leader.publish_model(model)
+        until(lambda: (new := far.newest_model()) and order(new.headers) == order(model.headers))
+
+    return publish
+
+
+@contextmanager
+def running(service):
+    with ThreadPoolExecutor(1) as threads:
+        ended = threads.submit(service.run)
+        try:
+            yield
+        finally:
+            service.stop()
+            ended.result()
+
+
+def answer(leader):
+    while (delivery := leader.receive(PATIENCE_S)).is_event:
+        pass
+    leader.ack([delivery])
+    return delivery.envelope.message()
+
+
+@pytest.mark.parametrize("plan", [PLAN, MASKED], ids=["plain", "secure"])
+def test_a_download_continues_after_resets(far, proxy, announce, plan):
+    model = version(1, 8 * MIB, plan)
+    proxy.reset_at(down=[model.size // 3, model.size * 4 // 5])
+    announce(model)
+    assert far.wait_model(None, PATIENCE_S).sha256() == model.sha256()
+    assert proxy.resets == 2
+    assert far.bytes_down < 1.01 * model.size
+
+
+def test_an_upload_continues_after_a_reset(leader, far, proxy):
+    update = update_of(32 * MIB)
+    proxy.reset_at(up=[update.size * 4 // 5])
+    far.submit(update)
+    assert leader.receive(PATIENCE_S).envelope.sha256() == update.sha256()
+    assert proxy.resets == 1
+    assert proxy.up < 1.3 * update.size
+
+
+def test_an_upload_that_may_be_forgotten_starts_again_at_once(
+    leader, far, proxy, monkeypatch, said
+):
+    # Given an upload that stands still for too long near its beginning
+    def may_send():
+        limit_s = 600.0 if any("starts again" in line for line in said) else 0.0
+        monkeypatch.setattr("fluffle.broker.rabbitmq.upload.STOOD_STILL_S", limit_s)
+        return True
+
+    update = update_of(16 * MIB)
+    far.submit_only_if(may_send)
+    far.submit(update)
+    # Then its first attempt was not finished in vain, and the second has shorter parts
+    received = leader.receive(PATIENCE_S)
+    assert received.envelope.sha256() == update.sha256()
+    assert received.receipt.gathered.parts.length == MIB // 4
+    assert proxy.up < 1.4 * update.size
+
+
+def test_a_site_fetches_one_model_for_each_training(leader, far, proxy, announce, tmp_path, until):
+    may_go_on = threading.Semaphore(0)
+    site = ResidentService(
+        Gate(far),
+        "far",
+        models_folder=tmp_path,
+        on_turn=lambda _: may_go_on.acquire(timeout=PATIENCE_S),
+    )
+    with running(site):
+        announce(version(1))
+        updates = [answer(leader)]
+        # When versions pass while the site is busy, and it connects again
+        for number in (2, 3, 4):
+            announce(version(number))
+        proxy.reset()
+        may_go_on.release(3)
+        updates.append(answer(leader))
+        # And when the same weights come as the last version
+        announce(version(4, attempt=1, final=True))
+        until((tmp_path / "run/report.json").exists)
+    assert [update.base_version for update in updates] == [1, 4]
+    assert tensors_sha256(version(4).content.tensors) in (tmp_path / "run/report.json").read_text()
+    assert 2 * SIZE < sum(update.received_bytes for update in updates) < proxy.down < 2.1 * SIZE
+
+
+def test_a_pools_worker_fetches_only_for_a_turn(leader, far, proxy, announce):
+    with running(WorkerService(SlotContext(worker_id="w", port=far, shutdown=Shutdown(far)), 1)):
+        for number in (1, 2, 3):
+            announce(version(number))
+        turn = Assignment(run=RUN, assignment_id="run:1:0", client="0", turn=1, version=3)
+        leader.assign([Envelope.of(turn)], 600.0)
+        update = answer(leader)
+    assert update.base_version == 3
+    assert SIZE < update.received_bytes < proxy.down < 1.1 * SIZE
+
+
+def test_an_evaluator_fetches_only_what_it_evaluates(leader, far, proxy, announce):
+    with running(EvaluatorService(far, "evaluator")):
+        announce(version(1))
+        assert answer(leader).version == 1
+        for number in (2, 3, 10):
+            announce(version(number, updates=number))
+        assert answer(leader).version == 10
+    assert proxy.down < 2.1 * SIZE
+
+
+@pytest.fixture
+def short_stream(monkeypatch):
+    """The stream keeps six models of 8 MiB."""
+    short = property(lambda names: names._stream("model-parts", names.assign, 48 * MIB, 2 * MIB))
+    monkeypatch.setattr(Topology, "model_parts", short)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.models_in_parts._POSITION_S", 0.0)
+
+
+def test_a_download_ends_although_its_stream_has_moved_on(
+    short_stream, leader, far, proxy, announce, until
+):
+    # Given a download of which the leader has heard, and then an outage
+    model = version(1, 8 * MIB)
+    announce(model)
+    proxy.hold_at(down=model.size // 2)
+    assert far.wait_model(None, 0.0) is None
+    until(lambda: leader.receive(0.0) or leader._models.slow_downloads._wanted)
+    until(lambda: str(far.progress()).startswith("downloading, 43 %"))
+    proxy.refuse(True)
+    proxy.reset()
+    # When twice as many versions pass as the stream keeps
+    for number in range(2, 14):
+        leader.receive(0.0)
+        leader.publish_model(version(number, 8 * MIB))
+    proxy.hold_at(down=np.inf)
+    proxy.refuse(False)
+    # Then the worker gets the rest of its model
+    assert far.wait_model(None, 2 * PATIENCE_S).sha256() == model.sha256()
+    assert far.bytes_down < 1.2 * model.size
+
+
+def test_a_secure_run_is_refused_if_the_helpers_answer_would_not_fit(fragile, federation, ports):
+    leader = ports.leader(RabbitMQBroker(fragile.url, federation))
+    with pytest.raises(MessageTooLarge, match="increase max_message_size"):
+        leader.publish_model(version(1, plan=MASKED))
