@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from inspect import isfunction
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -19,6 +20,16 @@ def buffers_of(module: nn.Module) -> dict[str, Any] | None:
     """Returns the dict in which a layer has its buffers, also those that are None."""
     buffers = vars(module).get("_buffers")
     return buffers if isinstance(buffers, dict) else None
+
+
+def trainer_counters(kind: type) -> list[str]:
+    """Returns the properties with which a LightningModule asks its Trainer for the progress."""
+    getters = {
+        n: getattr(getattr(kind, n, None), "fget", None) for n in ("current_epoch", "global_step")
+    }
+    return [
+        n for n, one in getters.items() if isfunction(one) and "_trainer" in one.__code__.co_names
+    ]
 
 
 def has_hooks(parameter: Tensor) -> bool:

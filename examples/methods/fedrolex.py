@@ -2,7 +2,8 @@
 units. The window moves by one unit with each version, and wraps around. With ``rolls = false``, it
 stays at the first units, as in HeteroFL (arXiv 2010.01264), without that paper's scaler.
 
-The model is a PyTorch chain of linear or convolutional layers with ReLU between them.
+The model is a PyTorch chain of linear or convolutional layers with ReLU, pooling or Flatten
+between them.
 """
 
 import numpy as np
@@ -28,14 +29,22 @@ class FedRolex(fl.Strategy):
         width = self.widths[int(client) % len(self.widths)]
         layers = [name.removesuffix("weight") for name in model if name.endswith("weight")]
         submodel = {}
-        inputs = slice(None)
+        inputs, before = slice(None), 0
         for layer in layers:
-            units = len(model[layer + "weight"])
+            shape = model[layer + "weight"].shape
+            if len(shape) < 2 or (before and shape[1] % before):
+                raise fl.UserError(
+                    f"FedRolex takes only plain linear layers and convolutions: {layer}"
+                )
+            if before:  # after Flatten, each channel has several inputs in a row
+                inputs = np.arange(shape[1]).reshape(before, -1)[inputs].ravel()
+            units = shape[0]
             window = (state["server/start"] + np.arange(max(1, int(width * units)))) % units
             outputs = slice(None) if layer == layers[-1] else window
             submodel[layer + "weight"] = (outputs, inputs)
-            submodel[layer + "bias"] = outputs
-            inputs = outputs
+            if layer + "bias" in model:
+                submodel[layer + "bias"] = outputs
+            inputs, before = outputs, units
         return fl.Order(submodel=submodel)
 
     def accept(self, state, update, staleness):

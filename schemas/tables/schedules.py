@@ -4,6 +4,7 @@ t is the number of earlier steps or versions. For the first ``warmup`` steps or 
 on ``training.learning_rate`` is (t + 1) / warmup. After the warm-up, the factor is::
 
     cosine     floor + (1 - floor) (1 + cos(pi min(1, (t - warmup) / over))) / 2
+    linear     floor + (1 - floor) (1 - min(1, (t - warmup) / over))
     step       factor^floor((t - warmup) / every)
     constant   1
 """
@@ -56,6 +57,20 @@ class Cosine(_Schedule):
         return self.floor + (1 - self.floor) * (1 + cosine) / 2
 
 
+class Linear(_Schedule):
+    """Lower the rate from its full value to a floor, along a straight line."""
+
+    #: The name of the schedule.
+    kind: Literal["linear"]
+    #: The number of steps or versions after which the rate stays at its floor.
+    over: int = Field(ge=1, le=2**31)
+    #: The final rate, as a share of the full rate.
+    floor: Annotated[float, Field(ge=0, le=1)] = 0.0
+
+    def _after(self, t: int) -> float:
+        return self.floor + (1 - self.floor) * (1 - min(1.0, t / self.over))
+
+
 class StepDecay(_Schedule):
     """Multiply the rate by a factor at regular intervals, in steps or versions."""
 
@@ -70,4 +85,4 @@ class StepDecay(_Schedule):
         return float(self.factor ** (t // self.every))
 
 
-Schedule = Annotated[Constant | Cosine | StepDecay, Field(discriminator="kind")]
+Schedule = Annotated[Constant | Cosine | Linear | StepDecay, Field(discriminator="kind")]

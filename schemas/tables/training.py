@@ -63,11 +63,11 @@ class TrainingTable(PlanTable):
     #: The state of a client's optimizer at the start of a turn. reset: a new state. keep: the state
     #: after the client's last turn. Default: reset.
     optimizer_state: Literal["reset", "keep"] | None = None
-    #: How the learning rate changes over the steps of a turn: a table with kind = "cosine", "step"
-    #: or "constant".
+    #: How the learning rate changes over the steps of a turn: a table with kind = "cosine",
+    #: "linear", "step" or "constant".
     local_schedule: Schedule | None = None
-    #: How the learning rate changes over the versions: a table with kind = "cosine", "step" or
-    #: "constant".
+    #: How the learning rate changes over the versions: a table with kind = "cosine", "linear",
+    #: "step" or "constant".
     version_schedule: Schedule | None = None
     #: The strength of FedProx (arXiv 1812.06127), which adds mu/2 |w - w_base|^2 to the local loss.
     proximal_mu: NonNegative | None = None

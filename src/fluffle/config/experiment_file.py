@@ -97,12 +97,26 @@ def experiment_of(document: dict[str, Any], folder: Path, where: str) -> Experim
     """
     read_device_files(document.get("devices"), folder)
     spell_names(document)
+    _move_weight_decay(document, where)
     try:
         experiment = _validated(document)
     except ValidationError as error:
         raise UserError(f"{where}: {_explain(error.errors()[0], document)}") from None
     _check_optimizer(experiment.training.optimizer)
     return experiment
+
+
+def _move_weight_decay(document: dict[str, Any], where: str) -> None:
+    """``training.weight_decay`` is short for the optimizer's parameter. Raises: UserError."""
+    training = document.get("training")
+    if isinstance(training, dict) and "weight_decay" in training:
+        decay = training.pop("weight_decay")
+        parameters, key = table_with("training.optimizer_parameters.weight_decay", document)
+        if parameters.setdefault(key, decay) != decay:
+            raise UserError(
+                f"{where}: training.weight_decay disagrees with "
+                "training.optimizer_parameters.weight_decay. Remove one of them."
+            )
 
 
 def _validated(document: dict[str, Any]) -> Experiment:
@@ -127,6 +141,8 @@ def full_name(key: str, document: Mapping[str, Any]) -> str:
     document: the experiment's tables. The strategy in these tables decides which keys
     ``[aggregation]`` has. Raises: UserError if no table or several tables have the key.
     """
+    if key == "weight_decay":
+        return "training.weight_decay"
     if "." in key:
         return key
     homes = [table for table in Experiment.model_fields if key in _known_in(table, document)]

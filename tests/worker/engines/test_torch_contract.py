@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 
 from torch import nn  # noqa: E402
 from torch.nn import functional as F  # noqa: E402
-from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler  # noqa: E402
+from torch.utils.data import WeightedRandomSampler  # noqa: E402
 
 import fluffle as fl  # noqa: E402
 from fluffle.worker.engines.registry import TORCH  # noqa: E402
@@ -187,7 +187,7 @@ def test_a_step_that_needs_converted_dtypes_keeps_its_result(said) -> None:
     assert_same(
         turn(fl.torch_task(flat, data, data, step=with_loss)), turn(fl.torch_task(flat, DATA, DATA))
     )
-    assert any("with the dtypes of the data" in line for line in said)
+    assert any("convert the dtypes of the data" in line for line in said)
 
 
 @pytest.mark.parametrize("needs_tensors", [False, True])
@@ -291,21 +291,15 @@ def test_each_client_follows_the_sampler_among_its_own_examples() -> None:
     assert all(place >= 20 and Y[place] == 0 for place in seen)
 
 
-def test_the_refusal_of_a_loader_names_all_that_it_has() -> None:
-    loader = DataLoader(TensorDataset(X, Y), 4, sampler=[0, 1], drop_last=True)
-    with pytest.raises(fl.UserError, match=r"batch_size=4 .* sampler=loader.sampler and drop_last"):
-        trainer_of(fl.torch_task(flat, loader, DATA))
-
-
-def test_a_training_step_that_fails_is_named(said) -> None:
+def test_a_training_step_that_fails_is_named() -> None:
     class Manual(nn.Sequential):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return self.optimizers()
 
-    turn(fl.torch_task(lambda: Manual(*flat()), DATA, DATA))
-    assert any("training_step fails on a trial batch" in line for line in said)
     with pytest.raises(fl.UserError, match=r"training_step fails: .*optimizers"):
-        turn(fl.torch_task(lambda: Manual(*flat(1)), DATA, DATA))
+        turn(fl.torch_task(lambda: Manual(*flat()), DATA, DATA))
+    with_own = fl.torch_task(lambda: Manual(*flat()), DATA, DATA, loss=nn.CrossEntropyLoss())
+    assert_same(turn(with_own), turn(fl.torch_task(flat, DATA, DATA)))
 
 
 class Taught(nn.Module):

@@ -122,7 +122,7 @@ def test_the_perplexity_follows_the_layout_of_an_own_loss(tmp_path, shift):
     ("metrics", "said"),
     [
         (["recal"], "Did you mean 'recall'"),
-        (["auc", "f1"], "the metric f1 does not fit this task: the loss does not show"),
+        (["auc", "f1"], "the metric f1 does not fit this task: state outputs="),
         ({"odd": lambda outputs, y: 1 / 0}, "the metric odd failed: .*ZeroDivisionError"),
         ({"rmse": Rmse}, "metrics must have names, functions or objects"),
     ],

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 import fluffle as fl
 from fluffle.worker.engines.registry import TORCH
-from fluffle.worker.engines.torch.earlier_form import warnings_of
+from fluffle.worker.engines.torch.earlier import warnings_of
 from fluffle.worker.training.interface import Job
 from tests.worker.engines.torch_tasks import trainer_of
 from tests.worker.oracle.programs import TEST, TRAIN, Program, draw
@@ -29,26 +29,46 @@ RATE, EPOCHS = 0.02, 2
 
 def compare(program: Program) -> None:
     """Raises: AssertionError, or an error of Fluffle."""
-    task = fl.torch_task(**program.arguments)
     keys = {"clients": 1, "optimizer": "sgd", "learning_rate": RATE, "epochs": EPOCHS}
     keys["batch_size"] = program.choices["batch_size"]
+    if micro := program.choices["micro_batch_size"]:
+        keys["micro_batch_size"] = min(micro, keys["batch_size"])
     if program.cause:
         with pytest.raises(fl.UserError, match=program.cause):
-            trainer_of(task, **keys)
+            trainer_of(_task_of(program), **keys)
         return
-    trainer = trainer_of(task, **keys)
+    trainer = trainer_of(_task_of(program), **keys)
     program.got.clear()
     tensors = trainer.train(trainer.initial(), JOB).tensors
     got = {name: program.got.pop(name) for name in [*program.got]}
     model = _plain_turn(program, trainer.plan.seed)
     ours = TORCH.model(trainer.plan, tensors)
     torch.testing.assert_close(ours.state_dict(), model.state_dict(), rtol=1e-4, atol=1e-5)
-    for name, expected in program.got.items():
+    for name, expected in () if micro else program.got.items():
         assert got[name] == expected, f"{name} got {got[name][0]} instead of {expected[0]}"
     metrics, _ = trainer.evaluate(tensors)
     expected = _of_all_examples(program, ours)
     assert metrics == pytest.approx(expected, rel=1e-4, abs=1e-6), f"{metrics} != {expected}"
-    assert warnings_of(trainer.task) == []
+    needed = set() if program.choices["states"] else {"batch_weight", "outputs"}
+    if program.choices["items"] == "dicts with a text":
+        needed.add("batches")
+    assert warnings_of(trainer.task).keys() <= needed, warnings_of(trainer.task)
+
+
+def _task_of(program: Program) -> Any:
+    arguments = dict(program.arguments)
+    if loader := program.choices["loader"]:
+        collate, sampler = arguments.pop("collate"), arguments.pop("sampler", None)
+        arguments["test"] = DataLoader(program.test, 7, collate_fn=collate)
+        arguments["train"] = DataLoader(
+            program.train,
+            program.choices["batch_size"],
+            loader == "shuffles" and not sampler,
+            sampler,
+            collate_fn=collate,
+            drop_last=arguments.pop("drop_last"),
+        )
+    return fl.torch_task(**arguments)
 
 
 def _plain_turn(program: Program, seed: int) -> Any:
@@ -60,7 +80,8 @@ def _plain_turn(program: Program, seed: int) -> Any:
     torch.manual_seed(int(rng.integers(2**63)))
     size = program.choices["batch_size"]
     for epoch in range(EPOCHS):
-        order = [*(arguments.get("sampler") or rng.permutation(TRAIN))]
+        usual = range(TRAIN) if program.choices["loader"] == "in order" else rng.permutation(TRAIN)
+        order = [*(arguments.get("sampler") or usual)]
         loader = DataLoader(
             program.train,
             size,

@@ -35,6 +35,10 @@ class Loss(NamedTuple):
     sums: bool = False
     #: For PyTorch's own losses: gives the targets the form that a plain loop would have to.
     fit: Function | None = None
+    #: Returns what the loss of these targets divides by, unless that is the number of examples.
+    divisor: Any = None
+    #: Whether release 0.4.0 needed no ``batch_weight`` for the right result.
+    was_right: bool = True
 
 
 class Problem(NamedTuple):
@@ -72,6 +76,30 @@ def _masked(outputs: Any, y: Any) -> Any:
     return (each * (y >= 0)).sum() / (y >= 0).sum().clamp(min=1)
 
 
+def _weighed(y: Any) -> Any:
+    return WEIGHTS[y.long()].sum()
+
+
+def _counted(y: Any) -> Any:
+    return (y >= 0).sum()
+
+
+MASKED_MEANS = {
+    "shares": lambda each, mask: (each * mask / mask.sum()).sum(),
+    "scaled mask": lambda each, mask: (each * (mask / mask.mean())).mean(),
+    "two means": lambda each, mask: (each * mask).mean() / mask.mean(),
+    "reciprocal": lambda each, mask: (each * mask).sum() * (1 / mask.sum()),
+    "nanmean": lambda each, mask: torch.where(mask > 0, each, torch.nan).nanmean(),
+}
+
+
+def _spelled(mean: Function) -> Loss:
+    def loss(outputs: Any, y: Any) -> Any:
+        return mean(F.cross_entropy(outputs, y.long(), reduction="none"), (y >= 0).float())
+
+    return Loss(loss, divisor=_counted, was_right=False)
+
+
 def _dice(outputs: Any, y: Any) -> Any:
     found = outputs.sigmoid()[:, 0]
     return (1 - (2 * (found * y).sum((1, 2)) + 1) / ((found + y).sum((1, 2)) + 1)).mean()
@@ -103,9 +131,11 @@ PROBLEMS = {
         (*_WHOLE, torch.uint8, torch.float64),
         {
             "CrossEntropyLoss": Loss(nn.CrossEntropyLoss(), fit=_as_classes),
-            "weights": Loss(nn.CrossEntropyLoss(WEIGHTS), fit=_as_classes),
+            "weights": Loss(nn.CrossEntropyLoss(WEIGHTS), fit=_as_classes, divisor=_weighed),
             "PyTorch's sum": Loss(nn.CrossEntropyLoss(reduction="sum"), True, _as_classes),
-            "own weights": Loss(lambda outputs, y: F.cross_entropy(outputs, y.long(), WEIGHTS)),
+            "own weights": Loss(
+                lambda outputs, y: F.cross_entropy(outputs, y.long(), WEIGHTS), divisor=_weighed
+            ),
             "own sum": Loss(lambda o, y: F.cross_entropy(o, y.long(), reduction="sum"), True),
             "focal": Loss(_focal),
         },
@@ -116,9 +146,13 @@ PROBLEMS = {
         lambda count: _tokens(count, -100),
         _WHOLE,
         {
-            "CrossEntropyLoss": Loss(nn.CrossEntropyLoss(), fit=_as_classes),
-            "flat": Loss(lambda o, y: F.cross_entropy(o.mT.flatten(0, 1), y.long().flatten())),
-            "masked": Loss(_masked),
+            "CrossEntropyLoss": Loss(nn.CrossEntropyLoss(), fit=_as_classes, divisor=_counted),
+            "flat": Loss(
+                lambda o, y: F.cross_entropy(o.mT.flatten(0, 1), y.long().flatten()),
+                divisor=_counted,
+            ),
+            "masked": Loss(_masked, divisor=_counted),
+            **{name: _spelled(mean) for name, mean in MASKED_MEANS.items()},
         },
         _right,
     ),
@@ -126,7 +160,12 @@ PROBLEMS = {
         (CLASSES, LENGTH),
         lambda count: _tokens(count, 0),
         _WHOLE,
-        {"own": Loss(lambda o, y: 2 * F.nll_loss(o.log_softmax(1), y.long(), ignore_index=0))},
+        {
+            "own": Loss(
+                lambda o, y: 2 * F.nll_loss(o.log_softmax(1), y.long(), ignore_index=0),
+                divisor=torch.count_nonzero,
+            )
+        },
         _right,
     ),
     "yes or no": Problem(
@@ -157,7 +196,7 @@ PROBLEMS = {
         (LENGTH,),
         _with_gaps,
         _REAL,
-        {"known": Loss(_of_known)},
+        {"known": Loss(_of_known, divisor=lambda y: y.isfinite().sum())},
         lambda outputs, y: (outputs[:, 0] - y[:, 0]).abs().mean(),
     ),
     "masks": Problem(
@@ -259,9 +298,16 @@ class Program:
     expected: dict[str, Function] = field(default_factory=dict)
     #: Words of the refusal, if the program has a mistake.
     cause: str | None = None
+    #: The program's own functions, and the one that has a typo.
+    functions: list[str] = field(default_factory=list)
+    broken: str | None = None
 
     def noting(self, name: str, function: Any) -> Any:
+        self.functions.append(name)
+
         def noted(*arguments: Any) -> Any:
+            if name == self.broken:
+                getattr(torch, f"typo_in_{name}")
             self.got.setdefault(name, []).append(shown(arguments))
             return function(*arguments)
 
@@ -277,7 +323,7 @@ def draw(seed: int) -> Program:
         program.choices[kind] = rng.choice([*options])
         return program.choices[kind]
 
-    problem = PROBLEMS[choose("problem", [*PROBLEMS, "classes", "a number"])]
+    problem = PROBLEMS[choose("problem", [*PROBLEMS, "classes", "a number", "tokens"])]
     item = _draw_data(program, problem, choose)
     _draw_code(program, problem, item, choose)
     _draw_metrics(program, problem, choose)
@@ -285,14 +331,22 @@ def draw(seed: int) -> Program:
     program.arguments["drop_last"] = choose("drop_last", (False, False, True))
     if choose("sampler", (False, False, True)):
         program.arguments["sampler"] = WeightedRandomSampler(torch.rand(TRAIN), rng.randint(9, 30))
-    if rng.random() < 0.1:
+    choose("micro_batch_size", [None] if program.choices["dropout"] else (None, 1, 3))
+    _draw_statements(program, problem, item, choose)
+    may_load = program.choices["states"] and program.choices["items"] != "dicts with a text"
+    choose("loader", (None, "shuffles", "in order") if may_load else [None])
+    if rng.random() < 0.05:
+        program.broken = choose("typo", program.functions or [None])
+        program.cause = program.broken and f"AttributeError.*typo_in_{program.broken}"
+    elif rng.random() < 0.1:
+        program.choices["loader"] = None
         program.cause = choose("mistake", MISTAKES)
         program.arguments |= MISTAKES[program.cause](program)
     return program
 
 
 MISTAKES: dict[str, Callable[[Program], dict[str, Any]]] = {
-    "is a DataLoader": lambda program: {"train": DataLoader(program.train)},
+    "without a batch_size": lambda program: {"train": DataLoader(program.train, None)},
     "the sampler draws the position 99": lambda program: {"sampler": [0, 99]},
     "sampler yields batches": lambda program: {"sampler": [[0, 1], [2, 3]]},
     "returned a float": lambda program: {"loss": None, "step": lambda model, batch: 1.0},
@@ -350,6 +404,29 @@ def _draw_code(program: Program, problem: Problem, item: Item, choose: Any) -> N
         program.arguments["loss"] = function
     elif step == "step":
         program.arguments["step"] = lambda model, batch: program.compute(model, batch)[:2]
+
+
+def _draw_statements(program: Program, problem: Problem, item: Item, choose: Any) -> None:
+    """A program for release 0.4.0 states nothing."""
+    choices, arguments = program.choices, program.arguments
+    loss = problem.losses[choices["loss"]]
+    if not choose("states", (True, not loss.was_right)) or (loss.fit and choices["step"] == "none"):
+        return
+    if loss.divisor:
+        arguments["batch_weight"] = lambda batch: loss.divisor(item.parts(batch)[1])
+    elif loss.sums:
+        arguments["batch_weight"] = "sum"
+    ignored = {"classes": -100, "tokens": -100, "padded with 0": 0}.get(choices["problem"])
+    if ignored is not None:
+        arguments |= {"outputs": "classes", "ignore_index": ignored}
+    elif choices["problem"] in ("yes or no", "masks"):
+        arguments["outputs"] = "logit"
+
+    def right_class(outputs: Any, y: Any) -> Any:
+        return (outputs.argmax(1) == y)[y != ignored].float().mean()
+
+    if "outputs" in arguments and choices["metrics"] == "default":
+        program.expected = {"accuracy": _right_sign if ignored is None else right_class}
 
 
 def _balanced_accuracy(outputs: Any, y: Any) -> Any:

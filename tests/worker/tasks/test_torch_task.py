@@ -13,7 +13,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from torch import nn  # noqa: E402
-from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, random_split  # noqa: E402
+from torch.utils.data import Dataset, Subset, TensorDataset, random_split  # noqa: E402
 
 import fluffle as fl  # noqa: E402
 from fluffle.results.export import export  # noqa: E402
@@ -216,7 +216,6 @@ def transposed() -> Any:
 
 SHARED = cnn()
 MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
-    "is a DataLoader": ({"train": DataLoader(Items())}, {}),
     "Choose one": ({"train": {"train": Items(), "test": Items()}}, {}),
     "120 examples in x, but 5": ({"train": (X, Y[:5])}, {}),
     "has text or objects": ({"train": (np.array(["a"] * 120), Y)}, {}),

@@ -132,6 +132,7 @@ def test_accumulated_gradients_are_a_step_for_every_so_many_batches(optimizer: s
         deeper({"kind": "cosine", "over": 2, "floor": 0.2}, [1, 0.6, 0.2]),
         ({"kind": "step", "every": 2, "factor": 0.5}, [1, 1, 0.5]),
         deeper({"kind": "constant", "warmup": 2}, [0.5, 1, 1]),
+        deeper({"kind": "linear", "over": 4, "floor": 0.2}, [1, 0.8, 0.6]),
         ({"kind": "cosine", "warmup": 1, "over": 2}, [1, 1, 0.5]),
     ],
 )
@@ -210,7 +211,7 @@ def test_what_keras_does_not_know_is_refused_with_what_it_does(training: Any, wh
     ("training", "strategy", "why"),
     [
         ({"local_schedule": {"kind": "cosine"}}, "fedbuff", "over"),
-        ({"local_schedule": {"kind": "linear"}}, "fedbuff", "kind"),
+        ({"local_schedule": {"kind": "cubic"}}, "fedbuff", "kind"),
         ({"version_schedule": {"kind": "step", "every": 2}}, "scaffold", "constant learning rate"),
         ({"optimizer_state": "keep"}, "fednova", "remove training.optimizer_state"),
     ],

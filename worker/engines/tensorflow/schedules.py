@@ -12,7 +12,7 @@ import numpy as np
 import tensorflow as tf
 
 from fluffle.schemas import Tensors
-from fluffle.schemas.tables.schedules import Cosine, Schedule, StepDecay
+from fluffle.schemas.tables.schedules import Cosine, Linear, Schedule, StepDecay
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.tensors import group, named
 from fluffle.worker.aliases import Gradient, Tensor, Variable
@@ -117,6 +117,8 @@ def factor(schedule: Schedule, t: Tensor) -> Tensor:
         case Cosine(over=over, floor=floor):
             cosine = tf.cos(math.pi * tf.minimum(1.0, after / over))
             value = floor + (1 - floor) * (1 + cosine) / 2
+        case Linear(over=over, floor=floor):
+            value = floor + (1 - floor) * (1 - tf.minimum(1.0, after / over))
         case StepDecay(every=every, factor=each):
             value = tf.pow(each, tf.floor(after / every))
     return tf.where(after < 0, (t + 1) / max(1, schedule.warmup), value)

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from fluffle.base.generators import seeded
 from fluffle.base.sizes import MIB
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
@@ -23,25 +24,17 @@ from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.tasks.torch.data import with_tensors
 from fluffle.worker.tasks.torch.labels import Place, label_place, part_at
-from fluffle.worker.tasks.torch.task import TorchTask, has_collate, has_step, loading_of, part_read
+from fluffle.worker.tasks.torch.task import (
+    TorchTask,
+    collate_of,
+    has_step,
+    loading_of,
+    part_read,
+    uses_training_step,
+)
 
 #: Arrays are converted and copied to the device for several batches at once, up to this size.
 _AT_ONCE_BYTES = 4 * MIB
-
-
-class Way(NamedTuple):
-    """How batches differ from those of a ``DataLoader``. By default, they do not."""
-
-    #: Whether ``step`` gets inputs in the model's dtype, and targets as int64 or float32.
-    converts: bool = False
-    #: Whether an own ``collate`` gets the items of Hugging Face as tensors.
-    formats: bool = False
-    #: Whether a ``TensorDataset`` is cut into batches without the own ``collate``.
-    skips_collate: bool = False
-    #: The columns that are left out.
-    dropped: tuple[str, ...] = ()
-    #: Whether the model's ``training_step`` computes the loss.
-    uses_training_step: bool = False
 
 
 class Form(NamedTuple):
@@ -93,25 +86,24 @@ class Batches:
         part: str,
         device: torch.device,
         model: nn.Module,
-        way: Way = Way(),  # noqa: B008 it cannot change
+        training: bool = True,
     ) -> None:
         """Raises: UserError if the examples are not numbers."""
-        self._task = task
+        self.part = part
         self._device = device
-        self._way = way
         self._label = loading_of(task).label
-        self._has_step = has_step(task) or way.uses_training_step
+        self._has_step = has_step(task) or uses_training_step(task, model)
         #: Floating-point inputs get the dtype of the model's weights, as NumPy prefers float64.
         self._dtype = next((p.dtype for p in model.parameters() if p.is_floating_point()), None)
         x, y = examples_of(task, part)
         self._x = mapped(np.asarray, x)
         self._y = mapped(np.asarray, y)
-        read = part_read(task, part)
-        self._items = read.items
-        if way.formats or not has_collate(task):
-            self._items = with_tensors(read.items)
-        elif read.is_of_tensors and not way.skips_collate:
-            self._items = TensorDataset(tensor_of(self._x), tensor_of(self._y))
+        self.source = part_read(task, part)
+        own = collate_of(task, part, training)
+        self.collate = own or partial(TorchTask.collate, task)
+        self.items = self.source.items if own else with_tensors(self.source.items)
+        if own and self.source.is_of_tensors:
+            self.items = TensorDataset(tensor_of(self._x), tensor_of(self._y))
         arrays = [*leaves(self._x), *leaves(self._y)]
         self._example_bytes = max(1, sum(array[:1].nbytes for array in arrays))
         if any(array.dtype.kind in "OSUT" for array in arrays):
@@ -125,7 +117,7 @@ class Batches:
 
     def of(self, indices: Indices, size: int) -> Iterator[tuple[int, TorchBatch]]:
         """Yields these examples in batches of this size, each after its number of examples."""
-        if self._items is not None:
+        if self.items is not None:
             for chosen in _pieces(indices, size):
                 yield len(chosen), self.take(chosen)
             return
@@ -136,15 +128,24 @@ class Batches:
             for own, inputs, targets in parts:
                 yield len(own), self._batch([inputs, targets], 1, inputs)
 
-    def take(self, indices: Indices) -> TorchBatch:
-        """Returns the examples with these indices as a batch."""
-        if self._items is None:
+    def sample(self, count: int) -> Indices:
+        """Returns up to so many examples, always the same, and among them some of rare labels."""
+        order = np.random.default_rng(0).permutation(len(self)).astype(np.int32)
+        if getattr(self._y, "ndim", 0) != 1:
+            return order[:count]
+        _, firsts, sizes = np.unique(self._y[order], return_index=True, return_counts=True)
+        rare = firsts[sizes.argsort(kind="stable")[: count // 2]]
+        return order[np.union1d(rare, np.arange(min(count, len(order))))[-count:]]
+
+    def take(self, indices: Indices, seeds_items: bool = False) -> TorchBatch:
+        """Returns these examples as a batch. seeds_items: whether an item's random transforms are
+        the same in every batch.
+        """
+        if self.items is None:
             x, y = self._moved_parts(*self._rows(indices))
             return self._batch([x, y], 1, x)
-        items = _read(self._items, indices.tolist())
-        if dropped := self._way.dropped:
-            items = [{key: one[key] for key in one if key not in dropped} for one in items]
-        made = self._task.collate(items)
+        read = _read_seeded if seeds_items else _read
+        made = self.collate(read(self.items, indices.tolist()))
         label = label_place(made, self._label)
         first = _inputs_of(made, label)
         x, y = self._moved_parts(first, None if label is None else part_at(made, label))
@@ -159,9 +160,8 @@ class Batches:
 
     def _moved_parts(self, x: Nested, y: Nested) -> tuple[Nested, Nested]:
         """Without a ``step``, Fluffle calls the model, and so chooses the dtype of its inputs."""
-        keeps_inputs = self._has_step and not self._way.converts
-        x = self._moved(self._unchanged if keeps_inputs else self._input, x)
-        return x, self._moved(self._target if self._way.converts else self._unchanged, y)
+        x = self._moved(self._unchanged if self._has_step else self._input, x)
+        return x, self._moved(self._unchanged, y)
 
     def _batch(self, given: Any, label: Place | None, x: Nested) -> TorchBatch:
         y = None if label is None else self._moved(self._target, part_at(given, label))
@@ -212,6 +212,14 @@ def _read(items: Any, places: list[int]) -> list[Any]:
     if callable(getattr(items, "__getitems__", None)):  # as in a DataLoader
         return list(items.__getitems__(places))
     return [items[place] for place in places]
+
+
+def _read_seeded(items: Any, places: list[int]) -> list[Any]:
+    read = []
+    for place in places:
+        with seeded(place):
+            read += _read(items, [place])
+    return read
 
 
 def _inputs_of(batch: Any, label: Place | None) -> Nested:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import logging
-import zlib
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from weakref import WeakSet, WeakValueDictionary
 
@@ -13,38 +14,47 @@ import numpy as np
 import torch
 from torch import nn
 
-from fluffle.base.errors import describe
 from fluffle.base.generators import seeded
+from fluffle.plugins.registry import error_line
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.aliases import Nested
 from fluffle.worker.checks.data_warnings import doubt_without_model
 from fluffle.worker.checks.labels import check_arrays
 from fluffle.worker.checks.metrics import check_metrics
-from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
-from fluffle.worker.data.structure import is_structured, leaves, named_leaves
+from fluffle.worker.data.structure import leaves, named_leaves
 from fluffle.worker.engines.torch.adapters import warning_of_base
 from fluffle.worker.engines.torch.batches import TorchBatch
-from fluffle.worker.engines.torch.earlier_form import warnings_of
-from fluffle.worker.engines.torch.findings import trial_indices
-from fluffle.worker.engines.torch.frozen import changed_frozen, keeping_frozen
+from fluffle.worker.engines.torch.earlier import adapted, warnings_of
+from fluffle.worker.engines.torch.frozen import checksums
+from fluffle.worker.engines.torch.lightning import REMEDY
 from fluffle.worker.engines.torch.memory import note_training
+from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.try_metrics import try_metrics
-from fluffle.worker.engines.torch.understood import check_label, tell_of_label, tell_of_way
-from fluffle.worker.engines.torch.unused_loss import watching_loss
+from fluffle.worker.engines.torch.try_outputs import check_targets, doubt_counted, doubt_outputs
+from fluffle.worker.engines.torch.understood import (
+    check_label,
+    tell_of_label,
+    tell_of_training_step,
+)
 from fluffle.worker.engines.torch.weights import new_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.torch.task import TorchTask, has_collate, part_read
+from fluffle.worker.tasks.torch.task import TorchTask, has_collate, has_step, loading_of, part_read
 
 #: The number of examples that are read twice. A random flip leaves fewer examples equal by chance.
 _COMPARED = 16
 #: The factor by which a trial moves the weights, and the share by which equal losses may differ.
 _MOVED = 0.5
 _ROUNDING = 1e-6
+#: The share by which equal gradients may differ in float32, and with fewer bits.
+_OF_GRADIENTS = 5e-3
+_OF_COARSE_GRADIENTS = 5e-2
+#: Values of Lightning's counters with which the loss must be that of 0.
+_LATER = (1, 10, 1000, 1_000_003)
 
 #: The tasks that this process has tried.
 _tried: WeakSet[Task] = WeakSet()
@@ -68,13 +78,13 @@ def _try_out(plan: Plan, parts: Sequence[str], experiment: Experiment | None) ->
     has_test = "test" in parts
     # A sweep warns only once. Workers do not repeat what was said before the run.
     warns = log.isEnabledFor(logging.WARNING) and (has_test or not task.clients)
-    ways = []
     for part in parts:
         check_arrays(part, examples_of(task, part))
-        with watching_loss(task) if warns and part == "dataset" else nullcontext():
-            metrics = _try_batch(trainer, part)
-        _warn_of_softmax(trainer, part)
-        ways.append(trainer.objective.findings.way)
+        probe = trainer.prepared(part, training=part == "dataset")
+        metrics = _try_batch(trainer, probe)
+        if warns and part == parts[-1]:
+            doubt_outputs(probe)
+            _doubt_test_batches(trainer.prepared(part, training=False))
         if part == "test":
             metrics |= try_metrics(trainer, warns)
             check_metrics(metrics, experiment, task, trainer.objective.ignored)
@@ -86,14 +96,17 @@ def _try_out(plan: Plan, parts: Sequence[str], experiment: Experiment | None) ->
     has_inputs = all(part_read(task, part).items is None for part in parts)
     if has_test and has_inputs:
         _refuse_own_collate(task)
+    probe = trainer.prepared("dataset", training=True)
+    repeats = _warn_of_own_generator(trainer, probe) if warns else False
+    _try_again(trainer, probe, warns=repeats)
     if warns:
         doubt_without_model(task, has_test, has_inputs, trainer.objective.takes_classes)
         tell_of_label(task)
-        tell_of_way(task, trainer.model, ways)
-        for line in filter(None, [*warnings_of(task), warning_of_base(trainer.model)]):
+        tell_of_training_step(task, trainer.model)
+        doubt_counted(probe)
+        _doubt_parts(probe, has_micro_batches=probe.size < plan.training.batch_size)
+        for line in filter(None, [*warnings_of(task).values(), warning_of_base(trainer.model)]):
             log.warning("%s", line)
-    repeats = _warn_of_own_generator(trainer) if warns else False
-    _try_again(trainer, warns=repeats)
     _tried.add(task)
 
 
@@ -106,7 +119,7 @@ def _with_new_model(plan: Plan) -> TorchTrainer:
     parts = chain(model.parameters(), model.buffers(), model.modules())
     earlier = WeakValueDictionary({id(part): part for part in parts})
     del model, parts
-    trainer = TorchTrainer(plan)
+    trainer = TorchTrainer(plan, adapted)
     layers = dict(trainer.model.named_modules(remove_duplicate=False))
     for key, tensor in trainer.model.state_dict(keep_vars=True).items():
         # On a card, a layer has new buffers.
@@ -119,25 +132,70 @@ def _with_new_model(plan: Plan) -> TorchTrainer:
 
 
 def _refuse_own_collate(task: TorchTask) -> None:
-    if has_collate(task) and not part_read(task, "dataset").is_of_tensors:
+    has_own = has_collate(task) or loading_of(task).test_collate
+    if has_own and not part_read(task, "dataset").is_of_tensors:
         raise UserError(
             "collate has no effect, because the examples are arrays, which Fluffle cuts into "
             "batches itself. Pass a TensorDataset, or use augment or preprocess instead."
         )
 
 
-def _warn_of_own_generator(trainer: TorchTrainer) -> bool:
-    """Warn if the seed does not decide what a training batch contains. Returns whether it does."""
-    batches = trainer.prepared("dataset", training=True)
-    indices = np.arange(_COMPARED, dtype=np.int32) % len(batches)
-    size = len(trial_indices(trainer, "dataset", training=True))
+def _doubt_parts(probe: Probe, has_micro_batches: bool) -> None:
+    """Warn if micro batches do not give the gradient of the whole batch."""
+    if not has_micro_batches:
+        return
+    objective = probe.objective
+    is_open = objective.has_own_loss and loading_of(objective.task).batch_weight is None
+    sizes = (one.element_size() for one in objective.model.parameters())
+    is_coarse = objective.task.mixed_precision or min(sizes) < 4
+    remedy = (
+        "State what the loss divides by, as in batch_weight=lambda batch: (batch[1] != -100).sum()"
+        ", or batch_weight='examples'."
+    )
+    share = probe.difference(of_gradients=True)
+    if share is None and is_open:
+        log.warning(
+            "Fluffle cannot check that micro batches give the gradient of the whole batch, because "
+            f"the task draws random numbers or takes only some batches. {remedy}"
+        )
+    elif share and share > (_OF_COARSE_GRADIENTS if is_coarse else _OF_GRADIENTS):
+        log.warning(
+            f"with micro batches, a trial's gradient is {share:.0%} off that of the whole batch. "
+            f"{remedy if is_open else 'Check batch_weight, if you have stated it.'} If the "
+            "examples of a batch affect each other, remove training.micro_batch_size."
+        )
 
-    def inputs() -> list[bytes]:
-        with seeded(trainer.plan.seed):
-            drawn = trainer.order.drawn()
-            made = [trainer.task.augment(batch.x) for _, batch in batches.of(indices, size)]
-        tensors = [one for x in made for one in leaves(x) if isinstance(one, torch.Tensor)]
-        return [drawn.tobytes(), *(view_of(one.to_dense()).tobytes() for one in tensors)]
+
+def _bytes_in(values: Nested) -> tuple[bytes, ...]:
+    tensors = (one for one in leaves(values) if isinstance(one, torch.Tensor))
+    return tuple(view_of(one.to_dense()).tobytes() for one in tensors)
+
+
+def _doubt_test_batches(probe: Probe) -> None:
+    """Warn if the ``collate`` of the trainings changes the examples of evaluations at random."""
+    task = probe.objective.task
+    if not has_collate(task) or loading_of(task).test_collate:
+        return
+    made = set()
+    for seed in range(_COMPARED // 2):
+        with seeded(seed):
+            made.add(hash(_bytes_in(probe.batches.take(probe.indices, seeds_items=True)[:2])))
+    if len(made) > 1:
+        log.warning(
+            "collate changes the test examples at random, as MixUp does. Give evaluations their "
+            "own, as in test_collate=default_collate. If you want this, pass the same function."
+        )
+
+
+def _warn_of_own_generator(trainer: TorchTrainer, probe: Probe) -> bool:
+    """Warn if the seed does not decide what a training batch contains. Returns whether it does."""
+    indices = np.arange(_COMPARED, dtype=np.int32) % len(probe.batches)
+
+    def inputs() -> object:
+        with seeded(probe.seed):
+            drawn = trainer.order.drawn().tobytes()
+            batches = probe.batches.of(indices, len(probe.indices))
+            return drawn, [_bytes_in(trainer.task.augment(batch.x)) for _, batch in batches]
 
     repeats = inputs() == inputs()
     if not repeats:
@@ -149,29 +207,33 @@ def _warn_of_own_generator(trainer: TorchTrainer) -> bool:
     return repeats
 
 
-def _try_again(trainer: TorchTrainer, warns: bool) -> None:
-    """An averaged teacher changes only once the other weights have moved. So this trial moves them.
-
-    Raises: UserError if ``step`` then changes a frozen parameter.
+def _try_again(trainer: TorchTrainer, probe: Probe, warns: bool) -> None:
+    """Check that the loss depends on what it should. The trial moves the weights, because only then
+    does an averaged teacher change. Raises: UserError.
     """
-    batches = trainer.prepared("dataset", training=True)
-    if not trainer.objective.has_step:
-        return
-    indices = trial_indices(trainer, "dataset", training=True)
+    task = trainer.task
+    first = float(probe.loss(_MOVED).detach())
+    trainer.frozen.check()
 
-    def loss() -> float:
-        trainer.weights.load(trainer.weights.first)
-        trainer.weights.set_mode(True)
-        for parameter in trainer.weights.parameters:
-            parameter.detach().mul_(_MOVED)
-        with seeded(trainer.plan.seed), torch.enable_grad(), trainer.allowing(len(indices)):
-            batch = batches.take(indices)
-            batch = batch._replace(x=trainer.task.augment(batch.x))
-            return float(trainer.loss_of(batch).detach())
+    def differs(other: Probe) -> bool:
+        return abs(float(other.loss(_MOVED).detach()) - first) > _ROUNDING * abs(first)
 
-    with keeping_frozen(trainer.model):
-        first, second = loss(), loss()
-    if warns and abs(first - second) > _ROUNDING * abs(first):
+    for value in _LATER if trainer.counters.read else ():
+        trainer.counters.value = value
+        if differs(probe):
+            raise UserError(
+                f"the loss depends on self.{' or self.'.join(sorted(trainer.counters.read))}, "
+                f"which only Lightning's Trainer counts. {REMEDY}"
+            )
+    trainer.counters.value = 0
+    if warns and has_step(task) and task.loss is not None:
+        with suppress(Exception):  # the step needs its loss
+            without = copy.copy(probe.objective)
+            without.task = copy.copy(task)
+            without.task.loss = None
+            if not differs(replace(probe, objective=without)):
+                log.warning("step() gives the same without self.loss. Call it, or remove loss.")
+    if warns and probe.objective.has_step and differs(probe):
         log.warning(
             "step() gives another loss for the same weights and examples, so it keeps something "
             "outside the model, such as a teacher or a counter. Clients do not send this, and "
@@ -180,37 +242,36 @@ def _try_again(trainer: TorchTrainer, warns: bool) -> None:
         )
 
 
-def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
+def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
     """Compute the loss and the metrics of one batch. Returns the names of the metrics, as keys."""
-    is_training = part == "dataset"
-    batches = trainer.prepared(part, is_training)
-    indices = trial_indices(trainer, part, is_training)
-    before = {key: _checksum(one) for key, one in trainer.model.named_parameters()}
-    with seeded(trainer.plan.seed), torch.set_grad_enabled(is_training):
-        trainer.weights.set_mode(is_training)
-        flags = _flags_of(trainer.model)
-        batch = batches.take(indices)
-        if is_training:
-            batch = batch._replace(x=trainer.task.augment(batch.x))
+    part, size = probe.batches.part, len(probe.indices)
+    probe.reset(probe.training)
+    trainable = [key for key, one in trainer.model.named_parameters() if one.requires_grad]
+    before = checksums(trainer.model, trainable)
+    flags = _flags_of(trainer.model)
+    with seeded(probe.seed), torch.set_grad_enabled(probe.training):
+        batch = probe.batch()
         try:
-            with trainer.allowing(len(indices)), trainer.objective.precision():
+            with trainer.objective.allowing(size), trainer.objective.precision():
                 outputs = trainer.objective.predict(batch)
-                _check_outputs(trainer, part, outputs, batch)
+                check_targets(probe, outputs, batch.y)
                 loss = trainer.objective.loss_of(batch, outputs)
+        except UserError:
+            raise
         except Exception as error:
-            if trainer.objective.findings.way.uses_training_step:
+            if trainer.objective.has_step and not has_step(trainer.task):
                 raise UserError(
-                    f"the model's training_step fails: "
-                    f"{describe(error, 300)}. Compute the loss in step(model, batch)."
+                    f"the model's training_step fails: {error_line(error, trainer.task)}. "
+                    "If it needs self.trainer, give the task a loss= or a step= instead."
                 ) from error
             is_of_tensors = isinstance(error, RuntimeError | ValueError | IndexError | TypeError)
-            if isinstance(error, UserError) or trainer.objective.has_step or not is_of_tensors:
+            if trainer.objective.has_step or not is_of_tensors:
                 raise
             raise UserError(
                 f"{part}(): the model or the loss does not accept a batch of {_shown(batch.x, 'x')}"
-                f" and {_shown(batch.y, 'y')}: {describe(error, 300)}{_advice(batch)}"
+                f" and {_shown(batch.y, 'y')}: {error_line(error, trainer.task)}{_advice(batch)}"
             ) from error
-        if is_training:
+        if probe.training:
             if not loss.requires_grad:
                 raise UserError(
                     "the loss does not depend on a trainable weight. Do not call detach(), item() "
@@ -225,18 +286,13 @@ def _try_batch(trainer: TorchTrainer, part: str) -> dict[str, float]:
                     "function that makes the model."
                 )
     _check_unchanged(trainer.model, before, flags)
-    return dict.fromkeys(trainer.objective.measured(batch, len(indices), loss), 0.0)
+    return dict.fromkeys(trainer.objective.measured(batch, size, loss), 0.0)
 
 
 def _advice(batch: TorchBatch) -> str:
     if isinstance(batch.x, Mapping) and "input_ids" in batch.x:
         return ". A model from transformers computes its own loss: return model(**batch) in step()."
     return ""
-
-
-def _checksum(parameter: torch.Tensor) -> int:
-    """A copy of each parameter would double the memory of a frozen model."""
-    return zlib.crc32(view_of(parameter).ravel().view(np.uint8).data)
 
 
 def _flags_of(model: nn.Module) -> dict[tuple[str, str], object]:
@@ -257,67 +313,14 @@ def _check_unchanged(
     before, flags: the parameters' checksums and ``_flags_of``, both from before the batch.
     """
     raised = [place for place, value in _flags_of(model).items() if value != flags.get(place)]
-    for key, parameter in model.named_parameters():
-        if _checksum(parameter) == before[key]:
-            continue
-        if not parameter.requires_grad:
-            raise changed_frozen(key)
+    for key, checksum in checksums(model, [*before]).items():
         for path, name in raised:
-            if path == key.rpartition(".")[0]:
+            if checksum != before[key] and path == key.rpartition(".")[0]:
                 raise UserError(
                     f"the model's first batch sets {key} and the attribute {name}. Clients do not "
                     f"send attributes, so each would set {key} again. Keep {name} in a buffer, "
                     "with register_buffer."
                 )
-
-
-def _check_outputs(trainer: TorchTrainer, part: str, outputs: Nested, batch: TorchBatch) -> None:
-    """Check that the model has an output for each class. On a GPU, a wrong label would end the
-    process. Raises: UserError.
-    """
-    task = trainer.task
-    objective = trainer.objective
-    y = examples_of(task, part).y
-    if not (objective.takes_classes and isinstance(outputs, torch.Tensor)) or is_structured(y):
-        return
-    if outputs.ndim == 1 and isinstance(batch.y, torch.Tensor) and batch.y.numel() == 1:
-        outputs = outputs[None]  # the model has squeezed a batch of one example
-    if outputs.ndim < 2 or outputs.shape[1] == 1:
-        raise UserError(
-            "the model has one output, but the cross-entropy needs one for each class. For two "
-            "classes use loss=nn.BCEWithLogitsLoss(), and for numbers loss=nn.MSELoss()."
-        )
-    labels = np.asarray(y)
-    is_one_each = isinstance(batch.y, torch.Tensor) and batch.y.shape != outputs.shape
-    if is_one_each and batch.y.is_floating_point():
-        if (labels % 1 != 0).any() or (batch.y % 1 != 0).any():
-            raise UserError(
-                f"{part}(): the cross-entropy takes classes as whole numbers, but the targets have "
-                "fractions. To learn numbers, use loss=nn.MSELoss()."
-            )
-    elif labels.dtype.kind not in "iu":
-        return
-    classes = outputs.shape[1]
-    wrong = np.argwhere(((labels < 0) | (labels >= classes)) & (labels != objective.ignored))
-    if len(wrong):
-        where = example_with(task, part, int(wrong[0][0]), f"the label {labels[tuple(wrong[0])]}")
-        layout = " PyTorch takes the classes from axis 1." if outputs.ndim > 2 else ""
-        raise UserError(
-            f"{where}, but the model has {classes} outputs, so labels must be 0 to "
-            f"{classes - 1}.{layout}"
-        )
-
-
-def _warn_of_softmax(trainer: TorchTrainer, part: str) -> None:
-    """Warn if the model returns probabilities, to which the loss applies a second softmax."""
-    outputs = trainer.objective.outputs
-    if part != "test" or not (trainer.objective.takes_logits and isinstance(outputs, torch.Tensor)):
-        return
-    if (outputs >= 0).all() and ((outputs.sum(1) - 1).abs() < 1e-4).all():
-        log.warning(
-            "the model returns probabilities, but the cross-entropy takes logits, so it will learn "
-            "slowly. Remove the softmax at the end of the model."
-        )
 
 
 def _shown(values: object, name: str) -> str:

@@ -81,8 +81,9 @@ class TorchEngine(Engine):
 
     def make_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
+            from fluffle.worker.engines.torch.earlier import adapted
             from fluffle.worker.engines.torch.trainer import TorchTrainer
-        return _trying(load_task(plan), lambda: TorchTrainer(plan))
+        return _trying(load_task(plan), lambda: TorchTrainer(plan, adapted))
 
     def trial(self, plan: Plan) -> Trial | None:
         from fluffle.worker.engines.torch.memory import free_unused

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,8 +13,16 @@ from fluffle.base.errors import nearest
 from fluffle.schemas import UserError
 from fluffle.schemas.criterion import NAMED
 from fluffle.worker.engines.torch.members import moved
-from fluffle.worker.metrics.kinds import by_name, is_over_all, is_stateful
+from fluffle.worker.metrics.kinds import (
+    OverAll,
+    by_name,
+    is_over_all,
+    is_stateful,
+    takes_targets_first,
+)
+from fluffle.worker.metrics.regression import REGRESSION, regression_metric
 from fluffle.worker.metrics.tally import Framework
+from fluffle.worker.tasks.torch.task import TorchTask, loading_of
 
 ACCURACY = "accuracy"
 
@@ -28,17 +35,28 @@ class Metrics(NamedTuple):
     over_all: dict[str, Any]
 
     @classmethod
-    def of(cls, given: Any, device: torch.device) -> Metrics:
-        """given: the task's attribute. Raises: UserError."""
+    def of(cls, task: TorchTask, device: torch.device) -> Metrics:
+        """Raises: UserError."""
+        given: Any = task.metrics
         if given is None:
             return cls({}, {})
         if hasattr(given, "items"):  # also a MetricCollection of torchmetrics
             metrics = {name: _checked(one) for name, one in given.items()}
         else:
             metrics = by_name(map(_checked, given if isinstance(given, list | tuple) else [given]))
+        for name, one in metrics.items():
+            if isinstance(one, str) and one in REGRESSION:
+                metrics[name] = OverAll(
+                    partial(regression_metric, one, loading_of(task).ignore_index)
+                )
         over_all = {name: one for name, one in metrics.items() if is_over_all(one)}
         of_batch = {n: moved(one, device) for n, one in metrics.items() if n not in over_all}
-        return cls(of_batch, over_all)
+        return cls({name: _outputs_first(one) for name, one in of_batch.items()}, over_all)
+
+    @property
+    def names(self) -> set[str]:
+        """The metrics of classes that the task has asked for by name."""
+        return {one for metrics in self for one in metrics.values() if isinstance(one, str)}
 
     @property
     def of_training(self) -> dict[str, Any]:
@@ -48,17 +66,10 @@ class Metrics(NamedTuple):
         return {n: one for n, one in self.over_all.items() if is_stateful(one) and callable(one)}
 
 
-class Updating(nn.Module):
-    """A metric object's ``update`` as a module. Trials call a copy of a module, so that they leave
-    the object's counts alone.
-    """
-
-    def __init__(self, update: Callable[[Any, Any], None]) -> None:
-        super().__init__()
-        self.update = update
-
-    def forward(self, outputs: Any, y: Any) -> None:
-        self.update(outputs, y)
+def _outputs_first(metric: Any) -> Any:
+    if callable(metric) and takes_targets_first(metric, as_usual=False):
+        return lambda outputs, y: metric(y, outputs)
+    return metric
 
 
 def framework_on(device: torch.device) -> Framework:
@@ -67,7 +78,9 @@ def framework_on(device: torch.device) -> Framework:
 
 
 def _to_host(values: Any) -> torch.Tensor:
-    return torch.as_tensor(values).detach().to("cpu", copy=True)
+    tensor = torch.as_tensor(values).detach().to("cpu", copy=True)
+    # NumPy lacks bfloat16, and sums overflow in float16.
+    return tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor
 
 
 def _placed(device: torch.device, metric: Any) -> Any:
@@ -75,10 +88,11 @@ def _placed(device: torch.device, metric: Any) -> Any:
 
 
 def _checked(metric: Any) -> Any:
-    names = (ACCURACY, *NAMED)
+    names = (ACCURACY, *NAMED, *REGRESSION)
     if isinstance(metric, str) and metric not in names:
         meant = f" Did you mean {near!r}?" if (near := nearest(metric, names)) else ""
-        raise UserError(f"there is no metric {metric!r}, only {', '.join(names)}.{meant}")
+        own = meant or " Pass any other as a function, in fl.over_all."
+        raise UserError(f"there is no metric {metric!r}, only {', '.join(names)}.{own}")
     if inspect.isclass(metric) or not (
         isinstance(metric, str) or callable(metric) or is_over_all(metric)
     ):

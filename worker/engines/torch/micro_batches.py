@@ -46,7 +46,7 @@ class MicroBatches:
         """Returns the task's loss of the present micro batch, with the factor in its gradient."""
         if self._objective.adds_up:
             factor = 1 / self.share
-        elif divisor := self._objective.divisor_of(batch, self._size, loss):
+        elif divisor := float(self._objective.mean_loss(batch, self._size, loss).weight):
             self._usual = self._usual or divisor / self._size
             factor = divisor / self._size / self._usual
         elif self._usual or self._left:

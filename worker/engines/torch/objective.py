@@ -15,42 +15,53 @@ from torch import nn
 from fluffle.plugins.registry import blamed
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
-from fluffle.worker.engines.torch.batches import TorchBatch, Way, as_given, given_targets
-from fluffle.worker.engines.torch.earlier_form import Caller, Compared
+from fluffle.worker.engines.torch.batches import TorchBatch, as_given, given_targets
 from fluffle.worker.engines.torch.means import Mean
-from fluffle.worker.engines.torch.metrics import Metrics, Updating, framework_on
-from fluffle.worker.engines.torch.predictions import accuracy_of, of_own_loss
+from fluffle.worker.engines.torch.metrics import ACCURACY, Metrics, framework_on
+from fluffle.worker.engines.torch.predictions import (
+    THRESHOLDS,
+    accuracy_of,
+    aligned,
+    predictions_of,
+)
 from fluffle.worker.engines.torch.targets import IGNORED, Targets
-from fluffle.worker.engines.torch.tensors import view_of
-from fluffle.worker.engines.torch.watching import Divisors
-from fluffle.worker.metrics.predictions import Predictions, of_classes, of_labels
+from fluffle.worker.metrics.predictions import Predictions
 from fluffle.worker.metrics.tally import Tally
-from fluffle.worker.tasks.torch.task import Measure, TorchTask, has_step
+from fluffle.worker.tasks.task import positive_of
+from fluffle.worker.tasks.torch.task import (
+    Measure,
+    Outputs,
+    TorchTask,
+    has_step,
+    loading_of,
+    uses_training_step,
+)
 
+BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 _HALF = {"bfloat16": torch.bfloat16, "float16": torch.float16}
-#: For each loss of two classes, the output above which the model predicts class 1.
-_THRESHOLDS = {
-    nn.BCEWithLogitsLoss: 0.0,
-    nn.functional.binary_cross_entropy_with_logits: 0.0,
-    nn.BCELoss: 0.5,
-    nn.functional.binary_cross_entropy: 0.5,
+#: The classes of PyTorch's loss functions.
+_CLASS_OF = {
+    nn.functional.cross_entropy: nn.CrossEntropyLoss,
+    nn.functional.nll_loss: nn.NLLLoss,
+    nn.functional.multi_margin_loss: nn.MultiMarginLoss,
+    nn.functional.binary_cross_entropy_with_logits: nn.BCEWithLogitsLoss,
+    nn.functional.binary_cross_entropy: nn.BCELoss,
+    nn.functional.soft_margin_loss: nn.SoftMarginLoss,
 }
-_OF_PROBABILITIES = (nn.BCELoss, nn.functional.binary_cross_entropy)
-_OF_MARGINS = (nn.MultiMarginLoss, nn.functional.multi_margin_loss)
-_OF_CLASSES = (nn.CrossEntropyLoss, nn.functional.cross_entropy, nn.NLLLoss, nn.functional.nll_loss)
+_OUTPUTS_OF: dict[type, Outputs] = {
+    nn.CrossEntropyLoss: "classes",
+    nn.NLLLoss: "classes",
+    nn.MultiMarginLoss: "classes",
+    nn.BCEWithLogitsLoss: "logit",
+    nn.BCELoss: "probability",
+}
 
 
-class Findings(NamedTuple):
-    """What a trial batch has shown about a task's own code (``findings.py``)."""
+class Compared(NamedTuple):
+    """The arguments of a loss or a metric."""
 
-    way: Way = Way()
-    #: Whether the loss is the sum over the examples of a batch.
-    sums: bool = False
-    #: Whether the number by which the loss divides says how much a batch counts.
-    divides: bool = False
-    #: Whether the code takes the labels as positions in the outputs, and which label it ignores.
-    has_classes: bool = False
-    ignored: int | None = None
+    outputs: Any
+    y: Any
 
 
 class Objective:
@@ -59,82 +70,96 @@ class Objective:
     def __init__(self, task: TorchTask, model: nn.Module, device: torch.device) -> None:
         """Raises: UserError if the task's loss, metrics or precision cannot be used."""
         _check(task)
-        self._task = task
-        self._model = model
-        self._device = device
+        self.task = task
+        self.model = model
+        self.device = device
         self._loss = _loss_of(task, device)
-        self._kind = _kind_of(self._loss)
-        self._caller = Caller(task)
-        self.metrics = Metrics.of(task.metrics, device)
-        #: The trainer sets these before each training and each evaluation.
-        self.findings = Findings()
-        #: How many batches this training has had.
-        self.steps = 0
-        self._loss_of_step: Any = None
-        #: What the newest loss has divided by, if that is known.
+        is_function = inspect.isfunction(self._loss)
+        self._kind: Any = _CLASS_OF.get(self._loss) if is_function else type(self._loss)
+        #: Whether the task's ``step`` or the model's ``training_step`` computes the loss.
+        self.has_step = has_step(task) or uses_training_step(task, model)
+        self.has_own_loss = self.has_step or not _is_of_pytorch(self._loss)
+        self.takes_classes = self.is_loss(nn.CrossEntropyLoss, nn.NLLLoss)
+        self._reduction = None if self.has_own_loss else getattr(self._loss, "reduction", "mean")
+        kind = _OUTPUTS_OF.get(self._kind)
+        # A step may give its loss the classes on another axis.
+        kind = None if self.has_step and kind not in THRESHOLDS else kind
+        self.outputs_kind: Outputs | None = self._stated("outputs", kind)
+        ignored = getattr(self._loss, "ignore_index", None)
+        self.ignored: int = self._stated(
+            "ignore_index", ignored if type(ignored) is int else IGNORED
+        )
+        self.batch_weight = self._stated(
+            "batch_weight", "sum" if self._reduction == "sum" else None
+        )
+        self.metrics = Metrics.of(task, device)
+        #: The position of the batch in its epoch, which the trainer sets.
+        self.batch_index = 0
+        #: What the newest loss has divided by, if the task says so.
         self.divisor: SupportsFloat | None = None
-        #: The newest result of ``predict``, and what the model has returned for it.
-        self._predicted: tuple[Any, Any] = None, None
-        #: The outputs from which the newest loss was computed, as PyTorch's losses take them.
+        #: The newest outputs: as PyTorch's losses take them, as the model has returned them, and
+        #: with their gradient.
         self.outputs: Any = None
         self._given_outputs: Any = None
+        self.tracked_outputs: Any = None
+        self._loss_of_step: Any = None
+
+    def _stated(self, name: str, of_loss: Any) -> Any:
+        """Returns an argument of the task, or else what the loss says. Raises: UserError."""
+        stated = getattr(loading_of(self.task), name)
+        if not (self.has_own_loss or of_loss is None or stated in (None, of_loss)):
+            raise UserError(
+                f"{name}={stated!r} disagrees with the loss, which decides this. Remove {name} "
+                "from the task, and change the loss if needed."
+            )
+        return of_loss if stated is None else stated
+
+    def is_loss(self, *kinds: type) -> bool:
+        """Returns whether Fluffle calls one of these losses of PyTorch."""
+        return self._kind in kinds and not self.has_step
 
     @property
-    def has_step(self) -> bool:
-        """Whether the task's ``step`` or the model's ``training_step`` computes the loss."""
-        return has_step(self._task) or self.findings.way.uses_training_step
+    def adds_up(self) -> bool:
+        """Whether the loss is a sum over the examples of a batch, and not a mean."""
+        return bool(self.batch_weight == "sum")
 
-    @property
-    def has_own_loss(self) -> bool:
-        """Whether the user's code computes the loss, and not one of PyTorch's losses."""
-        return self.has_step or not _is_of_pytorch(self._loss)
+    def allowing(self, size: int) -> AbstractContextManager[None]:
+        """Returns the context in which the model can train on a batch of this size."""
+        return _single_values_allowed(self.model) if size == 1 else nullcontext()
 
-    @property
-    def takes_classes(self) -> bool:
-        """Whether PyTorch's loss takes one output for each class, and the true class."""
-        return self._kind in _OF_CLASSES and not self.has_step
-
-    @property
-    def takes_logits(self) -> bool:
-        """Whether PyTorch's loss applies a softmax to the outputs."""
-        return self._kind in _OF_CLASSES[:2] and not self.has_step
-
-    @property
-    def has_classes(self) -> bool:
-        """Whether the outputs are known to be one score for each class."""
-        has_margins = self._kind in _OF_MARGINS and not self.has_step
-        return self.takes_classes or has_margins or self.findings.has_classes
-
-    @property
-    def ignored(self) -> int:
-        """The target that marks a place without a class."""
-        named = (self.findings.ignored, getattr(self._loss, "ignore_index", None))
-        return next((one for one in named if isinstance(one, int) and one != IGNORED), IGNORED)
+    def loss(self, batch: TorchBatch, size: int) -> torch.Tensor:
+        """Returns the task's loss of a batch, with the model as it is now."""
+        with self.allowing(size), self.precision():
+            return self.loss_of(batch, self.predict(batch))
 
     def precision(self) -> AbstractContextManager[Any]:
         """Returns the context in which the forward pass and the loss are computed."""
-        half = self._task.mixed_precision
-        return nullcontext() if half is None else torch.autocast(self._device.type, _HALF[half])
+        half = self.task.mixed_precision
+        return nullcontext() if half is None else torch.autocast(self.device.type, _HALF[half])
 
     def predict(self, batch: TorchBatch) -> Nested:
         """Returns the model's outputs. If the task's own step returns none, the result is None."""
-        x = self._task.preprocess(batch.x)
+        x = self.task.preprocess(batch.x)
+
+        def step() -> Any:
+            loss, self.tracked_outputs = self._stepped(batch, x)
+            self._given_outputs = self.tracked_outputs
+            return loss
+
+        self.tracked_outputs = self._given_outputs = self._loss_of_step = None  # frees their graph
         if self.has_step:
-            with self._watching() as divisors:
-                self._loss_of_step, outputs = self._stepped(batch, x)
-                self._loss_of_step = self._one_number(self._loss_of_step, divisors)
-            return outputs
-        given = outputs = called(self._model, x)
-        if not (isinstance(given, tuple) and self.has_own_loss):
-            outputs = getattr(given, "logits", given)  # as in transformers
-        self._predicted = outputs, given
-        return outputs
+            self._loss_of_step = self._computed(batch, step)
+        else:
+            given = self.tracked_outputs = self._given_outputs = called(self.model, x)
+            if not (isinstance(given, tuple) and self.has_own_loss):
+                self.tracked_outputs = getattr(given, "logits", given)  # as in transformers
+        return self.tracked_outputs
 
     def _stepped(self, batch: TorchBatch, x: Nested) -> tuple[Any, Nested]:
         """Returns the loss and the outputs of a step."""
-        if self.findings.way.uses_training_step:
+        if not has_step(self.task):
             return self._training_step(as_given(batch, x), x)
-        stepped = self._task.step(self._model, as_given(batch, x))
+        stepped = self.task.step(self.model, as_given(batch, x))
         if isinstance(stepped, tuple) and len(stepped) == 2:
             return stepped
         loss = getattr(stepped, "loss", stepped)
@@ -144,29 +169,26 @@ class Objective:
 
     def _training_step(self, given: Any, x: Nested) -> tuple[Any, Nested]:
         """Lightning's method returns no outputs, so they are those of ``forward``."""
-        method: Any = self._model.training_step
-        arguments = (given, self.steps)[: len(inspect.signature(method).parameters)]
+        method: Any = self.model.training_step
+        arguments = (given, self.batch_index)[: len(inspect.signature(method).parameters)]
         seen: list[Any] = []
-        with self._model.register_forward_hook(lambda _, __, outputs: seen.append(outputs)):
+        with self.model.register_forward_hook(lambda _, __, outputs: seen.append(outputs)):
             stepped = method(*arguments)
-        if not (seen or self._model.training):
+        if not (seen or self.model.training):
             with suppress(Exception):  # the module need not have a ``forward`` for these inputs
-                seen.append(called(self._model, x))
+                seen.append(called(self.model, x))
         loss = stepped.get("loss") if isinstance(stepped, Mapping) else stepped
         return loss, getattr(seen[0], "logits", seen[0]) if seen else None
 
     def loss_of(self, batch: TorchBatch, outputs: Nested) -> torch.Tensor:
         """Returns the task's loss for the result of ``predict``. Raises: UserError."""
-        predicted, given = self._predicted
-        self._predicted = None, None
-        if outputs is not predicted:
-            given = outputs
+        if outputs is not self.tracked_outputs:  # an algorithm has made its own
+            self.tracked_outputs = self._given_outputs = outputs
         if isinstance(outputs, torch.Tensor) and outputs.dtype in _HALF.values():
             outputs = outputs.float()
         if _is_squeezed(outputs, batch.y):
             outputs = outputs[None]
         self.outputs = _detached(outputs)
-        self._given_outputs = _detached(given)
         if self.has_step:
             loss: torch.Tensor = self._loss_of_step
             return loss
@@ -176,34 +198,31 @@ class Objective:
                 "or compute the loss in step(model, batch)."
             )
         fitted = Compared(outputs, self._fitted(batch.y, outputs))
-        plain = Compared(given, given_targets(batch))
-        call = self._call("the loss", self._loss, plain, fitted)
-        with self._watching() as divisors, self._precision_of_loss():
-            return self._one_number(call(), divisors)
+        plain = Compared(self._given_outputs, given_targets(batch))
+        arguments = self._arguments("the loss", self._loss, plain, fitted)
+        # On the CPU, autocast computes BCELoss in float32. On CUDA, it refuses this loss.
+        is_refused = self.task.mixed_precision is not None and self.is_loss(nn.BCELoss)
+        with torch.autocast(self.device.type, enabled=False) if is_refused else nullcontext():
+            return self._computed(batch, partial(self._loss, *arguments))
 
-    def _precision_of_loss(self) -> AbstractContextManager[Any]:
-        """On the CPU, autocast computes ``BCELoss`` in float32. On CUDA, it refuses this loss."""
-        is_refused = self._task.mixed_precision is not None and self._kind in _OF_PROBABILITIES
-        return torch.autocast(self._device.type, enabled=False) if is_refused else nullcontext()
-
-    def _call(
-        self, name: str, function: Measure, plain: Compared, fitted: Compared
-    ) -> Callable[[], Any]:
+    def _arguments(self, name: str, function: Measure, plain: Compared, fitted: Compared) -> Any:
         """Only PyTorch's own losses get adapted shapes and dtypes."""
-        if _is_of_pytorch(function):
-            return partial(function, *fitted)
-        return self._caller.prepared(name, function, plain, fitted)
+        return fitted if _is_of_pytorch(function) else plain
 
-    def _watching(self) -> AbstractContextManager[Divisors | None]:
-        return Divisors() if self.findings.divides else nullcontext()
-
-    def _one_number(self, loss: Any, divisors: Divisors | None) -> torch.Tensor:
+    def _computed(self, batch: TorchBatch, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        """Returns the loss as one number, and notes its divisor. Raises: UserError."""
+        self.divisor = None
+        if callable(self.batch_weight):  # first, because a step may change its batch
+            weigh = partial(self.batch_weight, as_given(batch, batch.x))
+            weight = blamed("batch_weight failed", self.task, weigh)
+            if getattr(weight, "ndim", 0) or not hasattr(weight, "__float__"):
+                raise UserError("batch_weight must return one number, such as mask.sum()")
+            self.divisor = weight
+        loss = compute()
         if not isinstance(loss, torch.Tensor):
             source = "step()" if self.has_step else "the loss"
             raise UserError(f"{source} returned a {type(loss).__name__}. Return a tensor.")
-        number = loss if loss.ndim == 0 else loss.mean()
-        self.divisor = None if divisors is None else divisors.of(number)
-        return number
+        return loss if loss.ndim == 0 else loss.mean()
 
     def measured(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> dict[str, Mean]:
         """Returns the loss and the metrics of the batch whose loss was computed last.
@@ -212,41 +231,44 @@ class Objective:
         """
         outputs = self.outputs
         y = self._fitted(batch.y, outputs)
-        targets = self._targets(y)
-        means = {"loss": self._mean_loss(loss.detach(), targets, size)}
-        if self._task.metrics is None:
-            is_known = self.has_classes or self._kind in _THRESHOLDS
-            accuracy = self._accuracy(outputs, y, size) if is_known else None
-            return means if accuracy is None else means | {"accuracy": accuracy}
-        if outputs is None and any(self.metrics):
-            if self._model.training:  # a detector has outputs only in evaluations
+        means = {"loss": self.mean_loss(batch, size, loss)}
+        is_default = self.task.metrics is None
+        if is_default and (self.model.training or not loading_of(self.task).outputs):
+            if self.outputs_kind:
+                with suppress(UserError):  # nobody has asked for it
+                    means[ACCURACY] = self._accuracy(y)
+            return means
+        if outputs is None and (is_default or any(self.metrics)):
+            if self.model.training:  # a detector has outputs only in evaluations
                 return means
             raise UserError(
                 "the metrics need the model's outputs. Return (loss, outputs) in step()."
             )
+        if is_default:
+            return means | {ACCURACY: self._accuracy(y)}
+        targets = self._targets(y)
         weight = size if targets is None else size * targets.counted().any()
-        plain = Compared(self._given_outputs, given_targets(batch))
+        plain = Compared(_detached(self._given_outputs), given_targets(batch))
         with torch.no_grad():
             for name, metric in self.metrics.of_batch.items():
                 if callable(metric):
                     means[name] = Mean(self.metric_of(name, plain, Compared(outputs, y)), weight)
                 else:
-                    is_clear = not self.has_own_loss or getattr(outputs, "ndim", 0) == 2
-                    accuracy = self._accuracy(outputs, y, size) if is_clear else None
-                    means[name] = accuracy or self._accuracy_by_loss(outputs, y, loss)
+                    means[name] = self._accuracy(y)
         return means
 
     def metric_of(self, name: str, plain: Compared, fitted: Compared | None = None) -> Any:
         """Returns the value of a metric of a batch. Raises: UserError."""
         fitted = fitted or plain._replace(y=self._fitted(plain.y, plain.outputs))
-        call = self._call(f"the metric {name}", self.metrics.of_batch[name], plain, fitted)
-        return blamed(f"the metric {name} failed", self._task, call)
+        metric = self.metrics.of_batch[name]
+        arguments = self._arguments(f"the metric {name}", metric, plain, fitted)
+        return blamed(f"the metric {name} failed", self.task, partial(metric, *arguments))
 
     def tally_of(self, metrics: Mapping[str, Any]) -> Tally:
         """Returns new counts for these metrics over all examples. Raises: UserError."""
-        return Tally(metrics, framework_on(self._device))
+        return Tally(metrics, framework_on(self.device), positive_of(self.task))
 
-    def count(self, tally: Tally, batch: TorchBatch, size: int, loss: torch.Tensor) -> None:
+    def count(self, tally: Tally, batch: TorchBatch, size: int) -> None:
         """Add the batch whose loss was computed last. Raises: UserError."""
         if tally.is_idle or self.outputs is None:
             return
@@ -254,34 +276,26 @@ class Objective:
             raise UserError(
                 "the metrics need targets, but the items have none. Name them with label=."
             )
-        plain = Compared(self._given_outputs, given_targets(batch))
+        plain = Compared(_detached(self._given_outputs), given_targets(batch))
         fitted = Compared(self.outputs, self._fitted(batch.y, self.outputs))
 
         def updating(name: str, update: Callable[[Any, Any], None]) -> None:
-            self._call(f"the metric {name}", Updating(update), plain, fitted)()
+            update(*self._arguments(f"the metric {name}", update, plain, fitted))
+
+        def predictions() -> Predictions:
+            if self.outputs_kind is None and self.metrics.names - {"auc"}:
+                aligned(None, *fitted)  # only the AUC needs no threshold
+            found = predictions_of(self.outputs_kind, *fitted, self.ignored)
+            return found._replace(are_logits=True) if self.takes_classes else found
 
         with torch.no_grad():
-            tally.add(*plain, size, partial(self._predictions, *fitted, loss), updating)
+            tally.add(*plain, size, predictions, updating)
 
-    def _predictions(self, outputs: Nested, y: Nested, loss: torch.Tensor) -> Predictions:
-        if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
-            raise UserError("it needs one tensor of outputs and one of targets")
-        if (threshold := _THRESHOLDS.get(self._kind)) is not None:
-            return of_labels(view_of(outputs), view_of(y), are_logits=threshold == 0)
-        if self.takes_classes:
-            return of_classes(view_of(outputs), view_of(y), True, 1, self.ignored)
-        has_classes = self.has_classes and not self.has_step
-        return of_own_loss(outputs, y, float(loss), self.ignored, has_classes)
-
-    def _accuracy_by_loss(self, outputs: Nested, y: Nested, loss: torch.Tensor) -> Mean:
-        """Returns an accuracy that the metrics name, although the shapes leave it open."""
+    def _accuracy(self, y: Nested) -> Mean:
         try:
-            return accuracy_of(self._predictions(outputs, y, loss), float(loss))
+            return accuracy_of(self.outputs_kind, self.outputs, y, self.ignored)
         except UserError as error:
-            raise UserError(
-                f"the metric accuracy does not fit this task: {error}. Compute it yourself, in an "
-                "object with update() and compute()."
-            ) from None
+            raise UserError(f"the metric accuracy does not fit this task: {error}") from None
 
     def _targets(self, y: Nested) -> Targets | None:
         """Returns the targets that the loss has compared, or None if they are not classes."""
@@ -290,31 +304,19 @@ class Objective:
             return None
         return Targets(y, self.ignored)
 
-    @property
-    def _reduction(self) -> str | None:
-        return None if self.has_own_loss else getattr(self._loss, "reduction", "mean")
-
-    @property
-    def adds_up(self) -> bool:
-        """Whether the loss is a sum over the examples of a batch, and not a mean."""
-        return self.findings.sums or self._reduction == "sum"
-
-    def divisor_of(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> float:
-        """Returns how much the batch whose loss was computed last counts in a mean."""
-        targets = self._targets(self._fitted(batch.y, self.outputs))
-        return float(self._mean_loss(loss.detach(), targets, size).weight)
-
-    def _mean_loss(self, loss: torch.Tensor, targets: Targets | None, size: int) -> Mean:
-        """Weighs the loss with the number by which it has divided, so that batch sizes change no
-        mean. A sum becomes a mean over the examples.
-        """
+    def mean_loss(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> Mean:
+        """Returns the newest loss with the weight of its batch. A sum becomes a mean."""
+        loss = loss.detach()
         if self.adds_up:
             return Mean(loss / size, size)
         if self.divisor is not None:
             return Mean(loss, self.divisor)
-        if targets is None:
-            return Mean(loss, size)
-        if self.takes_classes and self._reduction == "mean":
+        targets = self._targets(self._fitted(batch.y, self.outputs))
+        is_known = not (self.has_own_loss or self.batch_weight)
+        if targets is None:  # a collate may join items that have several targets each
+            has_rows = is_known and getattr(batch.y, "ndim", 0)
+            return Mean(loss, len(batch.y) if has_rows else size)
+        if is_known and self._reduction == "mean":
             return Mean(loss, targets.divisor(getattr(self._loss, "weight", None)))
         # Without targets, the loss may be 0 / 0.
         return Mean(loss, size * (targets.counted().any() | ~loss.isnan()))
@@ -333,30 +335,9 @@ class Objective:
         is_column = y.ndim == outputs.ndim > 1 and y.shape[1] == 1
         return (y[:, 0] if is_column else y).long()
 
-    def _accuracy(self, outputs: Nested, y: Nested, size: int) -> Mean | None:
-        """Returns the share of right predictions, or None if the targets are not classes."""
-        if not (isinstance(y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
-            return None
-        if (threshold := _THRESHOLDS.get(self._kind)) is not None:
-            return Mean(((outputs > threshold) == (y > 0.5)).float().mean(), size)
-        if y.is_floating_point() and not self.has_classes:
-            return None
-        if self.takes_classes and y.shape == outputs.shape:  # probabilities of classes
-            y = y.argmax(1)
-        # A step's outputs for a sequence may have any layout, and may be shifted.
-        if self.has_step and outputs.ndim != 2:
-            return None
-        if (
-            outputs.ndim < 2
-            or outputs.shape[1] < 2
-            or y.shape != outputs.shape[:1] + outputs.shape[2:]
-        ):
-            return None
-        return Targets(y, self.ignored).accuracy(outputs.argmax(1))
-
 
 @contextmanager
-def single_values_allowed(model: nn.Module) -> Iterator[None]:
+def _single_values_allowed(model: nn.Module) -> Iterator[None]:
     """Inside this context, a BatchNorm that gets one value for each channel uses its running
     statistics. It would raise an error, and a client's last batch can have a single example.
     """
@@ -367,9 +348,10 @@ def single_values_allowed(model: nn.Module) -> Iterator[None]:
             layer.training = False
             resting.append(layer)
 
-    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
     hooks = [
-        one.register_forward_pre_hook(rest) for one in model.modules() if isinstance(one, kinds)
+        one.register_forward_pre_hook(rest)
+        for one in model.modules()
+        if isinstance(one, BATCH_NORMS)
     ]
     try:
         yield
@@ -401,12 +383,8 @@ def _detached(outputs: Nested) -> Nested:
     return outputs.detach() if isinstance(outputs, torch.Tensor) else outputs
 
 
-def _kind_of(function: Any) -> Any:
-    return type(function) if isinstance(function, nn.Module) else function
-
-
 def _is_of_pytorch(function: Any) -> bool:
-    return str(getattr(_kind_of(function), "__module__", "")).startswith("torch.")
+    return str(getattr(function, "__module__", "")).startswith("torch.")
 
 
 def called(model: nn.Module, x: Nested) -> Nested:
@@ -421,7 +399,8 @@ def called(model: nn.Module, x: Nested) -> Nested:
 def _loss_of(task: TorchTask, device: torch.device) -> Measure:
     loss: Any = task.loss
     if loss is None:
-        loss = nn.functional.cross_entropy
+        ignored = loading_of(task).ignore_index
+        loss = nn.CrossEntropyLoss(ignore_index=IGNORED if ignored is None else int(ignored))
     if inspect.ismethod(loss) and loss.__self__ is task:
         # Python turns ``loss = F.mse_loss`` in a class into a method.
         is_method = next(iter(inspect.signature(loss.__func__).parameters)) == "self"

@@ -25,12 +25,15 @@ from fluffle.worker.training.seeds import Purpose, optimizer_group
 
 #: The keys of ``optimizer_parameters`` that clip gradients, with the meaning that Keras gives them.
 _CLIPS = ("clipnorm", "global_clipnorm", "clipvalue")
-#: With float16, the loss is multiplied by this number at the start of a training. An overflow costs
-#: a step, and a turn is short, so this is less than PyTorch's default.
-_FIRST_SCALE = 2.0**10
+#: With float16, the loss is multiplied by the first of these with which no gradient overflows.
+LOSS_SCALES = tuple(2.0**power for power in range(10, -9, -3))
 
 #: Changes the gradients of all weights, as a client's algorithm does.
 Change = Callable[[Sequence[Gradient]], Sequence[Gradient]]
+
+
+class GradientOverflow(UserError):
+    """The loss scale with which the training has begun is too large."""
 
 
 class LocalOptimizer:
@@ -68,18 +71,25 @@ class LocalOptimizer:
         is_sparse_adam = isinstance(self._inner, torch.optim.SparseAdam)
         self._needs_dense = not is_sparse_adam and (bool(self._clips) or self._inner is not None)
         self._scaler: Any = None
+        self._min_scale = 0.0
         self._rate = table.learning_rate
         self._steps = 0
 
-    def begin(self, job: Job, purpose: Purpose) -> None:
-        """Prepare a client's training. purpose: identifies the training within the turn."""
+    def begin(self, job: Job, purpose: Purpose, scale: float | None) -> None:
+        """Prepare a client's training. purpose: identifies the training within the turn.
+
+        scale: the loss scale of float16. A step that needs a smaller one raises GradientOverflow.
+        With None, such a step is skipped, as in a plain loop.
+        """
+        self._min_scale = scale or 0.0
         schedule = self._table.version_schedule
         self._rate = self._table.learning_rate * (schedule.at(job.version) if schedule else 1.0)
         self._steps = 0
         if self._inner is None:
             return
         if self._scales_loss:
-            self._scaler = torch.amp.GradScaler(self._parameters[0].device.type, _FIRST_SCALE)
+            kind = self._parameters[0].device.type
+            self._scaler = torch.amp.GradScaler(kind, scale or LOSS_SCALES[0])
         state = (job.state or {}) if self._keeps else {}
         kept = _state_in(state, optimizer_group(purpose), self._parameters[0].device)
         self._inner.state.clear()
@@ -156,6 +166,8 @@ class LocalOptimizer:
         else:
             self._scaler.step(self._inner)
             self._scaler.update()
+            if self._scaler.get_scale() < self._min_scale:
+                raise GradientOverflow("a gradient overflows in float16")
 
 
 def _check_scaling(device: torch.device) -> None:

@@ -11,6 +11,7 @@ from fluffle.base.generators import seeded
 from fluffle.schemas import UserError
 from fluffle.worker.data.structure import count_of
 from fluffle.worker.tasks.by_client import Indices
+from fluffle.worker.tasks.torch.loaders import check_agrees
 from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
 
 #: How often a sampler is started again for an epoch in which it rarely draws the client's examples.
@@ -23,11 +24,17 @@ class Order:
     def __init__(self, task: TorchTask, batch_size: int) -> None:
         """Raises: UserError if the sampler is none."""
         loading = loading_of(task)
-        self._whole = batch_size if loading.drop_last else 1
-        self._sampler: Any = loading.sampler
+        part = part_read(task, "dataset")
+        if part.loader:
+            check_agrees("dataset", "training.batch_size", batch_size, part.loader.batch_size)
+            check_agrees("dataset", "sampler", loading.sampler, part.loader.sampler)
+            check_agrees("dataset", "drop_last", loading.drop_last or None, part.loader.drop_last)
+        stated = part.loader or loading
+        self._whole = batch_size if stated.drop_last else 1
+        self._shuffles = not (part.loader and part.loader.in_order)
+        self._sampler: Any = stated.sampler
         if self._sampler is None:
             return
-        part = part_read(task, "dataset")
         self._total = count_of(part.examples.y)
         if callable(self._sampler):
             with seeded(task.seed):
@@ -55,7 +62,7 @@ class Order:
         """
         length = self.length(len(indices))
         if self._sampler is None:
-            return rng.permutation(indices)[:length]
+            return (rng.permutation(indices) if self._shuffles else np.sort(indices))[:length]
         own = indices[:0]
         for _ in range(_PASSES):
             drawn = self.drawn()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
@@ -16,19 +17,25 @@ from numpy.typing import NDArray
 from fluffle.base.generators import seeded
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.spread import MEASURES
-from fluffle.schemas.tensors import Array, group, misfit, spec
+from fluffle.schemas.tensors import Array, group, misfit, not_finite, spec
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.data.structure import labels_of
-from fluffle.worker.engines.torch.batches import Batches, TorchBatch, Way
+from fluffle.worker.engines.torch.batches import Batches, TorchBatch
 from fluffle.worker.engines.torch.copies import arrays_of, tensors_on
-from fluffle.worker.engines.torch.findings import findings_of
-from fluffle.worker.engines.torch.frozen import keeping_frozen
+from fluffle.worker.engines.torch.frozen import Frozen
+from fluffle.worker.engines.torch.lightning import Counters
 from fluffle.worker.engines.torch.means import Means
 from fluffle.worker.engines.torch.members import move_members
 from fluffle.worker.engines.torch.micro_batches import MicroBatches, Parts
-from fluffle.worker.engines.torch.objective import Objective, single_values_allowed
-from fluffle.worker.engines.torch.optimizers import Change, LocalOptimizer
+from fluffle.worker.engines.torch.objective import Objective
+from fluffle.worker.engines.torch.optimizers import (
+    LOSS_SCALES,
+    Change,
+    GradientOverflow,
+    LocalOptimizer,
+)
 from fluffle.worker.engines.torch.order import Order
+from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.remedies import naming_remedies
 from fluffle.worker.engines.torch.tensors import array_of
@@ -36,7 +43,8 @@ from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
 from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.registry import trying
-from fluffle.worker.tasks.torch.task import TorchTask, loading_of
+from fluffle.worker.tasks.torch.loaders import check_agrees
+from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given, check_shape
 from fluffle.worker.training.confusion import counted
 from fluffle.worker.training.interface import Job, TrainingResult
@@ -54,14 +62,19 @@ class TorchTrainer(ModelTrainer):
     adopts_plans = False
     task: TorchTask
 
-    def __init__(self, plan: Plan) -> None:
-        """Raises: UserError for models and plans that cannot be trained."""
+    def __init__(self, plan: Plan, adapt: Callable[[Probe], Probe]) -> None:
+        """adapt: may replace the objective and the batches. Raises: UserError for models and plans
+        that cannot be trained.
+        """
         super().__init__(plan)
+        self._adapt = adapt
         _check_algorithm(plan, self._algorithm)
         self.model = new_model(self.task, plan.seed)
         self.weights = Weights(
             self.model, plan.weights, device(), unused_keys(self.task, self.model)
         )
+        self.frozen = Frozen(self.model)
+        self.counters = Counters(self.model)
         move_members(self.task, device())
         self.objective = Objective(self.task, self.model, device())
         self._travel = self.weights.travel
@@ -72,9 +85,8 @@ class TorchTrainer(ModelTrainer):
         self._optimizer = LocalOptimizer(
             plan.training, named, scales_loss=self.task.mixed_precision == "float16"
         )
-        self._micro = MicroBatches(self.objective)
         _ = self._stages  # fail now if the phases of the algorithm do not fit
-        self._examples: dict[tuple[str, Way], Batches] = {}
+        self._probes: dict[tuple[str, bool], Probe] = {}
         #: The whole model that an evaluation has loaded, until something else is loaded.
         self._evaluated: Tensors | None = None
         #: Whether the present epoch counts in the metrics, and whether the algorithm's newest loss
@@ -125,37 +137,64 @@ class TorchTrainer(ModelTrainer):
         """The order of the training examples. Raises: UserError."""
         return trying(self.task, lambda: Order(self.task, self.plan.training.batch_size))
 
-    def batch_size(self, training: bool) -> int:
-        """Returns how many examples the model gets at once in a training or an evaluation."""
+    def _batch_size(self, part: str, training: bool) -> int:
+        """Returns how many examples the model gets at once. Raises: UserError."""
         own = None if training else self.plan.evaluation.examples_at_once
+        if part != "dataset" and (loader := part_read(self.task, part).loader):
+            check_agrees(part, "evaluation.examples_at_once", own, loader.batch_size)
+            return loader.batch_size
         return own or self.plan.training.micro_batch_size or self.plan.training.batch_size
 
-    def batches(self, part: str, way: Way = Way()) -> Batches:  # noqa: B008 it cannot change
-        """Returns the examples of ``dataset()``, ``test()`` or ``validation()``."""
-        if (part, way) not in self._examples:
-            self._examples[part, way] = Batches(self.task, part, device(), self.model, way)
-        return self._examples[part, way]
-
-    def prepared(self, part: str, training: bool) -> Batches:
-        """Prepare the objective for a training or an evaluation. Returns the examples in the way
-        that the task needs. The first call changes the model's weights.
+    def prepared(self, part: str, training: bool) -> Probe:
+        """Set the objective for trainings or evaluations with the examples of ``dataset()``,
+        ``test()`` or ``validation()``. The first call may change the model's weights.
         """
-        reset = partial(self._load, self.weights.first, training)
-        found = trying(self.task, lambda: findings_of(self, part, training, reset))
-        self.objective.findings = found
-        self.objective.steps = 0
-        return self.batches(part, found.way)
+        if (part, training) not in self._probes:
+            batches = Batches(self.task, part, device(), self.model, training)
+            size = self._batch_size(part, training)
+            probe = Probe(self.objective, batches, training, size, self.plan.seed, self._reset)
+            self._probes[part, training] = trying(self.task, partial(self._adapt, probe))
+        self.objective = self._probes[part, training].objective
+        self.objective.batch_index = 0
+        return self._probes[part, training]
+
+    def _reset(self, training: bool) -> None:
+        self._load(self.weights.first, training)
+        self._evaluated = None
 
     def _train(
         self, whole: Tensors, job: Job, given: Given, purpose: Purpose, stop: Stop
     ) -> TrainingResult:
         """Run one local training of the whole model. ``purpose`` selects its random numbers."""
+        # A short turn cannot afford to skip steps until the scale fits, and a scale that survived
+        # the turn would make results depend on the slots. So the training begins again.
+        for scale in LOSS_SCALES:
+            with suppress(GradientOverflow):
+                return self._train_scaled(whole, job, given, purpose, stop, scale)
+        trained = self._train_scaled(whole, job, given, purpose, stop, None)
+        if all(map(np.array_equal, group("trainable", whole), group("trainable", trained.tensors))):
+            raise UserError(
+                "no weight has changed, because the gradients overflow in float16 with any loss "
+                "scale. Set mixed_precision='bfloat16', or standardize the inputs and targets."
+            )
+        return trained
+
+    def _train_scaled(
+        self,
+        whole: Tensors,
+        job: Job,
+        given: Given,
+        purpose: Purpose,
+        stop: Stop,
+        scale: float | None,
+    ) -> TrainingResult:
         whole = self._checked(whole)
         indices = self._indices_of(job.client)
         rng = job.streams(self.plan.seed).generator(purpose)
         sums: dict[str, torch.Tensor] = {}
+        batches = self.prepared("dataset", training=True).batches
         context = self._context(whole, given, sums)
-        batches = self.prepared("dataset", training=True)
+        epochs: list[Indices] = []
         means = Means()
         tally = self.objective.tally_of(self.objective.metrics.of_training)
 
@@ -163,6 +202,8 @@ class TorchTrainer(ModelTrainer):
             """Returns whether the training was not stopped."""
             for still, chosen, is_last in self._epochs_of(indices, job, rng):
                 self._measured = is_last
+                self.objective.batch_index = 0
+                epochs.append(chosen)
                 with self.weights.holding(still) if still else nullcontext():
                     for parts in self._training_batches(batches, chosen):
                         if stop is not None and stop():
@@ -170,21 +211,46 @@ class TorchTrainer(ModelTrainer):
                         for size, batch, loss in self._step(parts, context):
                             if is_last:
                                 means.add(self.objective.measured(batch, size, loss))
-                                self.objective.count(tally, batch, size, loss)
+                                self.objective.count(tally, batch, size)
             return True
 
         with seeded(int(rng.integers(2**63))), torch.enable_grad():
             self._load(whole, training=True)
-            self._optimizer.begin(job, purpose)
-            with keeping_frozen(self.model) if self.objective.has_step else nullcontext():
-                if not trying(self.task, run_epochs):
-                    raise TrainingStopped
+            self._optimizer.begin(job, purpose, scale)
+            if not trying(self.task, run_epochs):
+                raise TrainingStopped
             of_all = tally.values()
+        self.frozen.check()
         metrics = means.values() | of_all
-        self._check_inputs("dataset", indices, metrics)
         state = self._optimizer.kept(purpose)
         added = {name: array_of(total) for name, total in sums.items()}
-        return TrainingResult(self.weights.read(), len(indices), metrics, state=state, sums=added)
+        tensors = self.weights.read()
+        if not math.isfinite(metrics.get("loss", 0.0)) or not_finite(self._outward(tensors)):
+            self._check_inputs("dataset", indices, {"loss": math.nan})
+            if scale is not None:
+                trying(self.task, partial(self._check_batches, batches, epochs))
+        return TrainingResult(tensors, len(indices), metrics, state=state, sums=added)
+
+    def _check_batches(self, batches: Batches, epochs: list[Indices]) -> None:
+        """Raises: UserError if a batch also gives NaN with weights that no step has changed."""
+        self._reset(training=True)
+        steps = (parts for chosen in epochs for parts in self._training_batches(batches, chosen))
+        with seeded(self.plan.seed), torch.enable_grad():
+            for parts in steps:
+                self._optimizer.clear()
+                micro = MicroBatches(self.objective)
+                for size, batch in micro.of(parts):
+                    loss = self.objective.loss(batch, size)
+                    micro.backward(micro.weighed(batch, loss), torch.Tensor.backward)
+                    value, weight = map(float, self.objective.mean_loss(batch, size, loss))
+                    total = sum(p.grad.sum() for p in self._parameters if p.grad is not None)
+                    if not math.isfinite(total + (value if weight else 0.0)):
+                        raise UserError(
+                            f"the {'gradient' if math.isfinite(value) else 'loss'} is not finite "
+                            f"for a batch of {size}, also with the untrained model. Look for NaN "
+                            "in the examples, and for 0 / 0, log(0) or sqrt(0) in the loss. Divide "
+                            "by count.clamp(min=1)."
+                        )
 
     def _epochs_of(
         self, indices: Indices, job: Job, rng: np.random.Generator
@@ -230,12 +296,12 @@ class TorchTrainer(ModelTrainer):
             loss = self._loss_of_algorithm(batch, size, context)
             self._optimizer.step(loss, change)
             yield size, batch, loss
-        self.objective.steps += 1
+        self.objective.batch_index += 1
 
     def _step_in_parts(
         self, parts: Parts, context: Context, change: Change | None
     ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
-        micro = self._micro
+        micro = MicroBatches(self.objective)
         task_loss = context.loss_of
 
         def weighed(batch: Any, predicted: Any) -> torch.Tensor:
@@ -256,27 +322,23 @@ class TorchTrainer(ModelTrainer):
         total = 0.0
         with torch.no_grad(), self.weights.holding(frozenset(range(len(self.weights.spec)))):
             for size, batch in parts:
-                with self.allowing(size):
-                    total += self.objective.divisor_of(batch, size, self.loss_of(batch))
+                loss = self.objective.loss(batch, size)
+                total += float(self.objective.mean_loss(batch, size, loss).weight)
         return total
 
     def _loss_of_algorithm(self, batch: Any, size: int, context: Context) -> torch.Tensor:
         self._has_task_loss = False
-        with self.allowing(size), self.objective.precision():
+        with self.objective.allowing(size), self.objective.precision():
             loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
         if self._measured and not self._has_task_loss:  # the metrics need the batch's outputs
             self.weights.set_mode(training=False)
             with torch.no_grad():
-                self.loss_of(batch)
+                self.objective.loss(batch, size)
             self.weights.set_mode(training=True)
         return loss
 
     def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
         return self._trying(partial(self._algorithm.gradients, gradients, context))
-
-    def allowing(self, size: int) -> AbstractContextManager[None]:
-        """Returns the context in which the model can train on a batch of this size."""
-        return single_values_allowed(self.model) if size == 1 else nullcontext()
 
     def _context(self, whole: Tensors, given: Given, sums: dict[str, torch.Tensor]) -> Context:
         """Returns what the algorithm can use. Its arrays become tensors when it first asks."""
@@ -315,17 +377,15 @@ class TorchTrainer(ModelTrainer):
         """
         indices = self._indices_of(job.client)
         rng = job.streams(self.plan.seed).generator("gradient")
-        batches = self.prepared("dataset", training=True)
-
-        micro = self._micro
+        batches = self.prepared("dataset", training=True).batches
+        micro = MicroBatches(self.objective)
 
         def add_gradients() -> None:
             for parts in self._training_batches(batches, indices):
                 share = sum(size for size, _ in parts) / len(indices)
                 is_whole = len(parts) == 1
                 for size, batch in micro.of(parts, 0.0 if is_whole else self._divisor_of(parts)):
-                    with self.allowing(size):
-                        loss = self.loss_of(batch)
+                    loss = self.objective.loss(batch, size)
                     weighed = loss if is_whole else micro.weighed(batch, loss)
                     micro.backward(weighed * share, torch.Tensor.backward)
 
@@ -335,11 +395,6 @@ class TorchTrainer(ModelTrainer):
                 parameter.grad = torch.zeros_like(parameter)
             trying(self.task, add_gradients)
         return arrays_of([parameter.grad for parameter in self._parameters])
-
-    def loss_of(self, batch: TorchBatch) -> torch.Tensor:
-        """Returns the task's loss of a batch, with the model as it is now."""
-        with self.objective.precision():
-            return self.objective.loss_of(batch, self.objective.predict(batch))
 
     def _checked(self, whole: Tensors) -> Tensors:
         if wrong := misfit(spec(whole), self.weights.spec):
@@ -360,7 +415,9 @@ class TorchTrainer(ModelTrainer):
         return self.measure(needed, weights, part, indices)
 
     def _measure_all(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
-        return self.measure(self.objective.metrics.over_all, weights, part, indices)
+        metrics = self.measure(self.objective.metrics.over_all, weights, part, indices)
+        self.frozen.check()
+        return metrics
 
     def _collect(self, weights: Tensors, scores: Scores) -> None:
         self.measure({"scores": scores}, weights, "test", self._test_indices)
@@ -370,14 +427,14 @@ class TorchTrainer(ModelTrainer):
     ) -> dict[str, float]:
         """Returns the loss, the metrics of a batch, and these metrics over all examples."""
         use_one_core()
-        batches = self.prepared(part, training=False)
+        probe = self.prepared(part, training=False)
         means = Means()
         tally = self.objective.tally_of(over_all)
 
         def measure() -> None:
-            for size, batch, loss in self._evaluating(batches, indices):
+            for size, batch, loss in self._evaluating(probe, indices):
                 means.add(self.objective.measured(batch, size, loss))
-                self.objective.count(tally, batch, size, loss)
+                self.objective.count(tally, batch, size)
 
         with seeded(self.plan.seed), torch.no_grad():
             if weights is not self._evaluated:  # by client, one model is measured many times
@@ -386,15 +443,15 @@ class TorchTrainer(ModelTrainer):
             return means.values() | tally.values()
 
     def _evaluating(
-        self, batches: Batches, indices: Indices
+        self, probe: Probe, indices: Indices
     ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
         """Yields each batch of an evaluation, with its size and its loss."""
-        whole = self.batch_size(training=False)
-        for size, batch in batches.of(indices, whole):
+        drops_last = (probe.batches.source.loader or loading_of(self.task)).drop_last
+        for size, batch in probe.batches.of(indices, probe.size):
             try:
-                loss = self.loss_of(batch)
+                loss = self.objective.loss(batch, size)
             except RuntimeError:
-                if not (loading_of(self.task).drop_last and size < whole < len(indices)):
+                if not (drops_last and size < probe.size < len(indices)):
                     raise
                 return  # the model takes only whole batches
             yield size, batch, loss
@@ -404,12 +461,12 @@ class TorchTrainer(ModelTrainer):
         """Returns the confusion matrix of a version, as ``confusion.confusion`` does."""
         true, predicted = [], []
         with on_one_core(), seeded(self.plan.seed), torch.no_grad():
-            batches = self.prepared("test", training=False)
-            if not self.objective.has_classes:
+            probe = self.prepared("test", training=False)
+            if self.objective.outputs_kind != "classes":
                 return None
             self._load(self._checked(self._whole_of(weights)), training=False)
             # The labels are those of the batch, because a collate may sort its items.
-            for _, batch, _ in self._evaluating(batches, self._test_indices):
+            for _, batch, _ in self._evaluating(probe, self._test_indices):
                 outputs = self.objective.outputs
                 if not (isinstance(batch.y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
                     return None

@@ -10,20 +10,19 @@ from torch.nn import Parameter
 from fluffle.base.generators import seeded
 from fluffle.schemas import Plan
 from fluffle.schemas.provenance import Trial
-from fluffle.worker.engines.torch.batches import Batches
-from fluffle.worker.engines.torch.findings import trial_indices
+from fluffle.worker.engines.torch.earlier import adapted
+from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.trial import measured, trial_values
-from fluffle.worker.tasks.by_client import Indices
 
 
 @on_one_core()
 def trial_of(plan: Plan) -> Trial | None:
     """Returns None if the task does not do the same twice."""
-    trainer = TorchTrainer(plan)
-    batches = trainer.prepared("dataset", training=True)
-    indices = trial_indices(trainer, "dataset", training=True)
+    trainer = TorchTrainer(plan, adapted)
+    probe = trainer.prepared("dataset", training=True)
+    probe.reset(True)
     state = trainer.model.state_dict(keep_vars=True)
     floats = [one for one in state.values() if one.is_floating_point()]
     # Frozen parameters may be too large for a copy, and a run must have the same ones anyway.
@@ -34,8 +33,8 @@ def trial_of(plan: Plan) -> Trial | None:
     framework = f"torch {torch.__version__} on {floats[0].device.type}"
     try:
         return measured(
-            partial(_loss, trainer, varying, batches, indices),
-            made_with=f"{framework}, {len(indices)} examples",
+            partial(_loss, probe, varying),
+            made_with=f"{framework}, {len(probe.indices)} examples",
             weights=sum(one.numel() for one in floats),
             is_coarse=is_coarse,
         )
@@ -44,14 +43,8 @@ def trial_of(plan: Plan) -> Trial | None:
         trainer.weights.load(trainer.weights.first)
 
 
-def _loss(
-    trainer: TorchTrainer, weights: list[torch.Tensor], batches: Batches, indices: Indices
-) -> float:
+def _loss(probe: Probe, weights: list[torch.Tensor]) -> float:
     for weight in weights:
         weight.copy_(torch.as_tensor(trial_values(tuple(weight.shape))))
-    with seeded(trainer.plan.seed), torch.enable_grad():
-        trainer.weights.set_mode(True)
-        batch = batches.take(indices)
-        batch = batch._replace(x=trainer.task.augment(batch.x))
-        with trainer.allowing(len(indices)):
-            return float(trainer.loss_of(batch).detach())
+    with seeded(probe.seed), torch.enable_grad():
+        return float(probe.objective.loss(probe.batch(), len(probe.indices)).detach())

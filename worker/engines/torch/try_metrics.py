@@ -11,7 +11,7 @@ import torch
 from fluffle.base.generators import seeded
 from fluffle.schemas import UserError
 from fluffle.worker.checks.batch_means import Array, doubt_means, examples_to_try
-from fluffle.worker.engines.torch.earlier_form import Compared
+from fluffle.worker.engines.torch.objective import Compared
 from fluffle.worker.engines.torch.process import device
 from fluffle.worker.engines.torch.tensors import tensor_of, view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
@@ -49,7 +49,7 @@ def _doubt(trainer: TorchTrainer, functions: dict[str, Any]) -> None:
 
     indices = examples_to_try(trainer.task)
     # Batches of different shapes cannot be joined.
-    for tried in (indices, indices[: trainer.batch_size(training=False)]):
+    for tried in (indices, indices[: trainer.prepared("test", training=False).size]):
         with suppress(UserError):
             trainer.measure({"": OverAll(keep)}, trainer.weights.first, "test", tried)
             break

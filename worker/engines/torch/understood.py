@@ -1,4 +1,4 @@
-"""Says before a run how Fluffle has understood a task's items, and what it does to its batches."""
+"""Says before a run how Fluffle has understood a task's items and its model."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ from fluffle.base.generators import seeded
 from fluffle.schemas import UserError
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.partitions import BY_LABEL
-from fluffle.worker.engines.torch.batches import Way
-from fluffle.worker.engines.torch.ways import has_training_step
 from fluffle.worker.tasks.torch.labels import label_place, named_place
-from fluffle.worker.tasks.torch.task import TorchTask, has_step, loading_of, part_read
+from fluffle.worker.tasks.torch.task import (
+    TorchTask,
+    has_step,
+    loading_of,
+    part_read,
+    uses_training_step,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -34,6 +38,11 @@ def check_label(task: TorchTask) -> None:
         places = [named_place(one, label) for one in (item, *_examples_in(item))]
         if not is_second and all(place is None for place in places):
             raise UserError(f"label = {label!r}, but an example of dataset() {_parts_of(item)}")
+    elif item is not None and label_place(item, None) is None and _sorts_by_label(task):
+        raise UserError(
+            f"partition.kind = '{task.partition.kind}' sorts examples by label, but Fluffle finds "
+            "no label in the items. Name its key or attribute, as in label='y'."
+        )
     elif _is_last_of_several(item) and has_step(task) and _sorts_by_label(task):
         labels = part_read(task, "dataset").examples.y
         if labels.ndim == 1 and labels.dtype.kind == "i" and len(np.unique(labels)) == len(labels):
@@ -62,37 +71,14 @@ def tell_of_label(task: TorchTask) -> None:
         )
 
 
-def tell_of_way(task: TorchTask, model: nn.Module, ways: Sequence[Way]) -> None:
-    """Name each difference from the batches of a ``DataLoader``."""
-    if dropped := sorted({name for way in ways for name in way.dropped}):
-        names = printable(", ".join(map(str, dropped)), 200)
-        _log.info("These columns are left out, because the model does not take them: %s", names)
-    if any(way.converts for way in ways):
-        log.warning(
-            "step() fails or overflows with the dtypes of the data. So inputs get the model's "
-            "dtype, and targets int64 or float32, as in release 0.3.0. Convert the data, as in "
-            "x.float()."
-        )
-    if any(way.formats for way in ways):
-        log.warning(
-            "collate() fails with the items of the data set. So it gets them as tensors, as in "
-            "release 0.3.0. Pass data.with_format('torch')."
-        )
-    if any(way.skips_collate for way in ways):
-        log.warning("collate() fails with the items of the TensorDataset, so these do not use it.")
-    if not has_training_step(model) or has_step(task):
-        return
-    if all(way.uses_training_step for way in ways):
+def tell_of_training_step(task: TorchTask, model: nn.Module) -> None:
+    """Say whether a model's ``training_step`` is used."""
+    if uses_training_step(task, model):
         _log.info(
             "The model's training_step computes the loss, also in evaluations. [training] sets "
             "the optimizer; configure_optimizers and the other hooks of Lightning are not called."
         )
-    elif task.loss is None:
-        log.warning(
-            "the model's training_step fails on a trial batch, so the loss is the cross-entropy "
-            "of the model's outputs. To use another loss, compute it in step(model, batch)."
-        )
-    else:
+    elif hasattr(model, "training_step") and not has_step(task):
         log.warning("the model's training_step is not used, because the task has a loss.")
 
 

@@ -26,14 +26,14 @@ from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import DTYPES, is_bounded, spec
 from fluffle.worker.engines.torch import process
 from fluffle.worker.engines.torch.adapters import replaced_keys
-from fluffle.worker.engines.torch.batches import Batches, Way
+from fluffle.worker.engines.torch.batches import Batches
 from fluffle.worker.engines.torch.copies import arrays_of, assign
+from fluffle.worker.engines.torch.earlier import batches_to_try
 from fluffle.worker.engines.torch.members import move_members
 from fluffle.worker.engines.torch.memory import free_unused, note_model
-from fluffle.worker.engines.torch.objective import Findings, Objective
+from fluffle.worker.engines.torch.objective import Objective
 from fluffle.worker.engines.torch.remedies import remedy_for
 from fluffle.worker.engines.torch.tensors import view_of
-from fluffle.worker.engines.torch.ways import first_working, ways_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
 from fluffle.worker.tasks.torch.task import TorchTask, has_module
 from fluffle.worker.torch_internals import buffers_of
@@ -82,21 +82,20 @@ def _make_lazy_weights(task: TorchTask, model: nn.Module, seed: int) -> None:
 def _call_once(task: TorchTask, model: nn.Module, seed: int, device: torch.device) -> None:
     here = copy.copy(task)  # another trainer may use the task on a card
     move_members(here, device)
-
-    def call(choice: tuple[int, Way]) -> None:
-        size, way = choice
-        batches = Batches(task, "dataset", device, model, way)
-        with seeded(seed):
-            batch = batches.take(np.arange(size, dtype=np.int32) % len(batches))
-        with process.on_one_core(), seeded(seed), torch.no_grad():
-            objective = Objective(here, model.eval(), device)
-            objective.findings = Findings(way)
-            objective.predict(batch)
-
+    objective = Objective(here, model.eval(), device)
+    plain = Batches(task, "dataset", device, model)
+    errors = []
     # Examples of different sizes make only batches of one.
-    choices = [*product((2, 1), ways_of(task, "dataset", model))]
-    if first_working(choices, call) is None:
-        call(choices[0])
+    for size, batches in product((2, 1), (plain, *batches_to_try(plain, objective))):
+        try:
+            with seeded(seed):
+                batch = batches.take(np.arange(size, dtype=np.int32) % len(batches))
+            with process.on_one_core(), seeded(seed), torch.no_grad():
+                objective.predict(batch)
+            return
+        except Exception as error:
+            errors.append(error)
+    raise errors[0]
 
 
 class _Place(NamedTuple):

@@ -24,6 +24,7 @@ from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
 from fluffle.worker.data.summaries import doubts_about_clients
 from fluffle.worker.files.understood import line, shortened
 from fluffle.worker.tasks.torch.labels import Place, is_of_hugging_face, labels_of_items
+from fluffle.worker.tasks.torch.loaders import Loader, unpacked
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,7 @@ class Part:
     given: Any = None
     #: Whether the arrays are those of a ``TensorDataset``, whose items an own ``collate`` gets.
     is_of_tensors: bool = False
+    loader: Loader | None = None
 
 
 def part_of(data: Any, source: str, label: Place | None = None) -> Part:
@@ -48,22 +50,18 @@ def part_of(data: Any, source: str, label: Place | None = None) -> Part:
 
     source: their name in errors. label: where the user says that an item has its label.
     """
-    return replace(_part_of(data, source, label), given=data)
+    data, loader = unpacked(data, source)
+    return replace(_part_of(data, source, label), given=data, loader=loader)
 
 
 def _part_of(data: Any, source: str, label: Place | None) -> Part:
-    from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+    from torch.utils.data import IterableDataset, TensorDataset
 
     if isinstance(data, ClientData):
         return Part(data.examples, owners=data.owners, clients=data.clients)
     if isinstance(data, Described):
         arrays = mapped(_array, data.x), mapped(_array, data.y)
         return Part(described(*arrays, description_of(data)))
-    if isinstance(data, DataLoader):
-        raise UserError(
-            f"{source} is a DataLoader, but each client makes its own batches. Pass the loader's "
-            f"Dataset, with {_arguments_of(data)}."
-        )
     if by_client := _by_client(data):
         if "train" in by_client:
             raise UserError(
@@ -117,22 +115,6 @@ def owners_as_in(train: Part, test: Part) -> NDArray[Any] | None:
     place = {name: number for number, name in enumerate(train.clients)}
     numbers = np.array([place.get(name, -1) for name in test.clients], np.int32)
     return np.take(numbers, test.owners)
-
-
-def _arguments_of(loader: Any) -> str:
-    """Returns the arguments with which Fluffle does what a ``DataLoader`` does."""
-    from torch.utils.data import RandomSampler, SequentialSampler, default_collate
-
-    if loader.batch_size is None:
-        return "training.batch_size. A batch_sampler cannot be used, but sampler= sets the order"
-    is_plain = type(loader.sampler) in (RandomSampler, SequentialSampler)
-    arguments = {
-        f"batch_size={loader.batch_size} for the run": True,
-        "collate=loader.collate_fn": loader.collate_fn is not default_collate,
-        "sampler=loader.sampler": not is_plain,
-        "drop_last=True": loader.drop_last,
-    }
-    return " and ".join(text for text, is_needed in arguments.items() if is_needed)
 
 
 def _by_client(data: Any) -> dict[str, Any]:

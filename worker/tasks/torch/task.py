@@ -11,6 +11,7 @@ import inspect
 import sys
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
@@ -30,6 +31,7 @@ from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
 from fluffle.worker.tasks.torch.description import described, is_module
 from fluffle.worker.tasks.torch.labels import Place
+from fluffle.worker.tasks.torch.loaders import check_agrees, unpacked
 from fluffle.worker.torch_internals import has_hooks
 
 if TYPE_CHECKING:
@@ -82,7 +84,7 @@ class TorchTask(Task):
     keys of ``[training]``, all algorithms and ``[weights]`` apply.
 
     ``dataset()``, ``test()`` and ``validation()`` return a pair (x, y) of arrays or tensors, a
-    ``torch.utils.data.Dataset``, a list of items, a data set of Hugging Face, or ``ClientData``.
+    ``Dataset``, a ``DataLoader``, a list of items, a data set of Hugging Face, or ``ClientData``.
     They may also return a dict with one of these for each client, for ``partition.kind =
     "natural"``.
 
@@ -208,6 +210,28 @@ def has_collate(task: TorchTask) -> bool:
     return getattr(task.collate, "__func__", None) is not TorchTask.collate
 
 
+def uses_training_step(task: TorchTask, model: nn.Module) -> bool:
+    """Returns whether the model computes the loss in a method, as a LightningModule does."""
+    has_method = callable(getattr(model, "training_step", None))
+    return has_method and task.loss is None and not has_step(task)
+
+
+def collate_of(task: TorchTask, part: str, training: bool) -> Collate | None:
+    """Returns the user's function that makes these batches, if any. Raises: UserError."""
+    from torch.utils.data import default_collate
+
+    for_tests = None if training else loading_of(task).test_collate
+    stated = for_tests or (task.collate if has_collate(task) else None)
+    loader = part_read(task, part).loader
+    if part == "dataset" and not training:  # held-out examples are treated like test examples
+        with suppress(Exception):  # a site may have no test examples
+            loader = part_read(task, "test").loader or loader
+    elif loader and (training or for_tests):
+        check_agrees(part, "test_collate" if for_tests else "collate", stated, loader.collate_fn)
+    chosen = for_tests or (loader.collate_fn if loader else stated)
+    return None if loader and chosen is default_collate else chosen
+
+
 def loading_of(task: TorchTask) -> Loading:
     """Returns the arguments of the task's class."""
     return task._fluffle_loading
@@ -255,6 +279,7 @@ def torch_task(
     train: the examples of all clients: a pair (x, y) of arrays or tensors, a ``Dataset``, a list of
         items, a data set of Hugging Face, or ``ClientData``. If it is a dict with one of these for
         each client, they become the clients of the run, unless ``partition`` or ``clients`` is set.
+        A ``DataLoader`` also gives the batch size, ``collate``, ``sampler`` and ``drop_last``.
     test: other examples, which no client has.
     owners: the owner of each training example, for ``partition="natural"``.
     groups: the patient of each training example. The validation share divides no group.
@@ -286,6 +311,8 @@ def torch_task(
     def made(self: TorchTask) -> nn.Module:
         return _copy_of(model) if is_module(model) else model()
 
+    datasets, loader = unpacked(train, "dataset()")
+    _, test_loader = unpacked(test, "test()")
     loading = {
         "label": label,
         "sampler": sampler,
@@ -304,7 +331,8 @@ def torch_task(
         # The run stores the text of functions as its code.
         "make_model": model if inspect.isfunction(model) else None,
         "make_sampler": sampler if inspect.isfunction(sampler) else None,
-        "make_test_batch": test_collate,
+        "make_batch": loader.collate_fn if loader else None,
+        "make_test_batch": test_loader.collate_fn if test_loader else test_collate,
         "weigh_batch": batch_weight if callable(batch_weight) else None,
     }
     own: dict[str, Any] = {
@@ -317,15 +345,21 @@ def torch_task(
         "_fluffle_groups": groups,
         "mixed_precision": mixed_precision,
         "_fluffle_has_module": is_module(model),
-        GIVEN: described(model, loss, mixed_precision, loading),
+        GIVEN: described(
+            model, loss, mixed_precision, loading | (loader._asdict() if loader else {})
+        ),
     }
     own |= {name: staticmethod(given) for name, given in functions.items() if given is not None}
+    if loader:
+        own["_fluffle_defaults"] = staticmethod(
+            lambda *_: {"training.batch_size": loader.batch_size}
+        )
     if owners is not None:
         names, numbers = np.unique(np.asarray(owners), return_inverse=True)
         remember(Description(clients=tuple(map(str, names))), owners=numbers)
         own |= {"owners": lambda self: numbers, "test_owners": lambda self: None}
         own |= {"is_natural": False, "clients_of_data": len(names)}
-    elif clients := clients_of(train):
+    elif clients := clients_of(datasets):
         own |= {"is_natural": True, "clients_of_data": len(clients)}
     return type("TorchTask", (TorchTask,), own, **loading)
 
@@ -344,9 +378,15 @@ def _copy_of(model: Any) -> nn.Module:
             )
         places.add(place)
     try:
-        return copy.deepcopy(model)
+        copied = copy.deepcopy(model)
     except (RuntimeError, TypeError) as error:
         raise UserError(
             f"the model cannot be copied ({describe(error, 200)}). Give torch_task a function "
             "that makes the model."
         ) from error
+    if not all(parameter.is_leaf for parameter in copied.parameters()):
+        raise UserError(
+            "a copy of a module from torch.jit.script or trace cannot be trained. Give torch_task "
+            "the plain module, or a function that makes the model."
+        )
+    return copied

@@ -1,0 +1,122 @@
+"""Checks before a run whether the outputs and the targets fit the loss and the metrics."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from fluffle.schemas import UserError
+from fluffle.worker.aliases import Nested
+from fluffle.worker.checks.missing_values import example_with
+from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.data.structure import is_structured
+from fluffle.worker.engines.torch.predictions import THRESHOLDS, aligned
+from fluffle.worker.engines.torch.probe import Probe
+from fluffle.worker.engines.torch.tensors import view_of
+from fluffle.worker.tasks.task import examples_of
+
+#: With the weights multiplied by these factors, logits leave the range of probabilities.
+_FACTORS = (16.0, -16.0)
+
+
+def check_targets(probe: Probe, outputs: Nested, y: Nested) -> None:
+    """Check the targets before the loss gets them: on a GPU, a wrong class would end the process.
+    Raises: UserError.
+    """
+    objective = probe.objective
+    if not (isinstance(outputs, torch.Tensor) and isinstance(y, torch.Tensor)):
+        return
+    if objective.is_loss(nn.SoftMarginLoss, nn.HingeEmbeddingLoss):
+        _refuse(probe, y, lambda labels: abs(labels) != 1, "this loss takes the labels -1 and 1.")
+    elif objective.outputs_kind in THRESHOLDS or objective.is_loss(nn.MultiLabelSoftMarginLoss):
+        rule = "labels for yes or no must be 0 to 1. Convert them, as in y == 2 or y / 255."
+        more = " If your loss leaves this label out, state ignore_index=." * objective.has_own_loss
+        _refuse(probe, y, lambda labels: (labels < 0) | (labels > 1), rule + more)
+    elif objective.takes_classes:
+        # The model may have squeezed a batch of one example.
+        shape = (1, *outputs.shape) if outputs.ndim == 1 == y.numel() else outputs.shape
+        if len(shape) < 2 or shape[1] == 1:
+            raise UserError(
+                "the model has one output, but the cross-entropy needs one for each class. For two "
+                "classes use loss=nn.BCEWithLogitsLoss(), and for numbers loss=nn.MSELoss()."
+            )
+        if y.shape != shape:
+            rule = (
+                "classes are whole numbers. If the targets have fractions, use loss=nn.MSELoss()."
+            )
+            _refuse(probe, y, lambda labels: labels % 1 != 0, rule)
+        rule = f"the model has {shape[1]} outputs, so labels must be 0 to {shape[1] - 1}."
+        more = " PyTorch takes the classes from axis 1." * (len(shape) > 2)
+        _refuse(probe, y, lambda labels: (labels < 0) | (labels >= shape[1]), rule + more)
+
+
+def _refuse(probe: Probe, y: torch.Tensor, is_wrong: Any, rule: str) -> None:
+    """Raises: UserError if a label of the examples, or of their trial batch ``y``, is wrong."""
+    objective, part = probe.objective, probe.batches.part
+    labels = examples_of(objective.task, part).y
+    # Large labels are not listed, and a collate may change the labels.
+    if is_structured(labels) or not np.isin(view_of(y), np.asarray(labels)[probe.indices]).all():
+        labels = view_of(y)
+    labels = np.atleast_1d(labels)
+    may_ignore = objective.takes_classes or objective.has_own_loss
+    wrong = np.argwhere(is_wrong(labels) & ~(may_ignore & (labels == objective.ignored)))
+    if len(wrong):
+        label = f"the label {labels[tuple(wrong[0])]}"
+        raise UserError(
+            f"{example_with(objective.task, part, int(wrong[0][0]), label)}, but {rule}"
+        )
+
+
+def doubt_outputs(probe: Probe) -> None:
+    """Warn if the newest outputs are not what the loss takes, or what the task has stated."""
+    objective = probe.objective
+    outputs = objective.outputs
+    if not isinstance(outputs, torch.Tensor):
+        return
+
+    def stay_shares(factor: float) -> bool:
+        with suppress(Exception):  # the model may refuse such weights
+            probe.loss(factor)
+            return bool(((objective.outputs >= 0) & (objective.outputs <= 1)).all())
+        return False
+
+    are_shares = bool(((outputs >= 0) & (outputs <= 1)).all() and outputs.any())
+    slow = "the model returns probabilities, but the loss takes logits, so it will learn slowly."
+    if objective.is_loss(nn.CrossEntropyLoss):
+        if are_shares and ((outputs.sum(1) - 1).abs() < 1e-4).all():
+            log.warning("%s Remove the softmax at the end of the model.", slow)
+    elif objective.outputs_kind == "logit" and are_shares and all(map(stay_shares, _FACTORS)):
+        log.warning("%s Remove the sigmoid at the end of the model.", slow)
+    elif objective.outputs_kind == "probability" and outputs.any() and not are_shares:
+        log.warning("the outputs are no probabilities. State outputs='logit'.")
+    elif objective.is_loss(nn.NLLLoss, nn.KLDivLoss) and (outputs > 0).any():
+        log.warning("the loss takes logarithms of probabilities. End the model with LogSoftmax.")
+
+
+def doubt_counted(probe: Probe) -> None:
+    """Warn if the metrics count targets whose outputs get no gradient from the user's loss."""
+    objective = probe.objective
+    is_default = objective.task.metrics is None and objective.outputs_kind
+    if not (objective.has_own_loss and (is_default or objective.metrics.names)):
+        return
+    unused: set[float] = set()
+    used: set[float] = set()
+    with suppress(Exception), torch.enable_grad():  # a step may return outputs without a gradient
+        for indices in probe.samples():
+            batch, loss = probe.steady_loss(indices, training=True)
+            (gradient,) = torch.autograd.grad(loss, objective.tracked_outputs)
+            gradient, y = aligned(objective.outputs_kind, gradient, batch.y)
+            counts = gradient != 0 if gradient.shape == y.shape else gradient.any(1)
+            unused |= {*y[~counts].tolist()} - {objective.ignored}
+            # A hinge loss leaves out single examples, so outside sequences only whole labels count.
+            used |= {*y[counts].tolist()} if y.numel() == len(y) else set()
+    if labels := unused - used:
+        log.warning(
+            f"the loss leaves out targets with the label {min(labels):g}, but the metrics count "
+            f"them. If this label marks only padding, state ignore_index={min(labels):g}. "
+            "Otherwise give such targets the label -100."
+        )
