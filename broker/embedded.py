@@ -20,7 +20,9 @@ from fluffle.broker.errors import Closed, LeadershipLost, MessageTooLarge, Recal
 from fluffle.broker.memory_queues import Newest, Order, WorkQueue
 from fluffle.broker.topology import DELIVERY_LIMIT, EVENTS_MAX_LENGTH, EVENTS_TTL_S
 from fluffle.broker.transport import Delivery, Envelope
+from fluffle.schemas import GlobalModel
 from fluffle.schemas.codec import MAX_BODY_BYTES
+from fluffle.schemas.rounded_model import saved_bytes
 
 T = TypeVar("T")
 
@@ -339,12 +341,17 @@ class EmbeddedWorkerPort:
             envelope = self.mailbox.above(newer_than)
             if envelope is not None and self._counted != self.mailbox.order:
                 self._counted = self.mailbox.order
-                self.bytes_down += envelope.size
+                model = envelope.content
+                saved = saved_bytes(model) if isinstance(model, GlobalModel) else 0
+                self.bytes_down += envelope.size - saved  # as on RabbitMQ
             return envelope
 
     def wait_notice(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
         """As ``wait_model``, because models in memory are always whole."""
         return self.wait_model(newer_than, timeout_s)
+
+    def want_exact_models(self) -> None:
+        """Does nothing, because models in memory are exact."""
 
     def progress(self) -> None:
         """Returns None, because a transfer in memory takes no time."""

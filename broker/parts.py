@@ -99,6 +99,8 @@ OFFSET = "parts_offset"
 LENGTH = "parts_length"
 #: In the message before a model's parts: they belong to a new version, whose notice will follow.
 AHEAD = "parts_ahead"
+#: In the notice of a rounded model: the prefix of the headers for the exact model's parts.
+EXACT = "parts_exact."
 PART = "part"
 #: A message that only finds out whether a queue for parts exists. All releases ignore it.
 TRIAL = Envelope(b"", PART)
@@ -122,14 +124,14 @@ class Parts:
     length: int = LONGEST_PART_BYTES
 
     @classmethod
-    def of(cls, headers: Mapping[str, int | str]) -> Self | None:
+    def of(cls, headers: Mapping[str, int | str], prefix: str = "") -> Self | None:
         """Read these headers. Returns None if they are invalid, or if there are no parts."""
-        name = headers.get(NAME)
-        size = headers.get(SIZE)
-        offset = headers.get(OFFSET, 0)
+        name = headers.get(prefix + NAME)
+        size = headers.get(prefix + SIZE)
+        offset = headers.get(prefix + OFFSET, 0)
         if not isinstance(name, str) or not isinstance(size, int) or not isinstance(offset, int):
             return None
-        length = headers.get(LENGTH, LONGEST_PART_BYTES)
+        length = headers.get(prefix + LENGTH, LONGEST_PART_BYTES)
         if not isinstance(length, int) or min(size, length) <= 0 or offset < 0:
             return None
         return cls(name, size, offset, length)
@@ -169,14 +171,17 @@ class Parts:
         return Envelope(body, PART, f"{self.name}:{place}", {**self.headers(), PLACE: place})
 
     def notice(self, whole: Envelope) -> Envelope:
-        """Returns the notice that announces the parts. The notice is a copy of this message without
-        its tensors. If the message is already encoded, the notice has only headers and an empty
-        body.
-        """
-        head = whole.content
-        bare = head.model_copy(update={"tensors": {}}) if isinstance(head, Message) else b""
-        headers = {**whole.headers, **self.headers()}
-        return dataclasses.replace(whole, content=bare, headers=headers)
+        """Returns the notice that announces these parts."""
+        return notice_of(whole, self.headers())
+
+
+def notice_of(whole: Envelope, more: Mapping[str, int | str]) -> Envelope:
+    """Returns a copy of this message with more headers, and without its tensors. If the message is
+    already encoded, the notice has an empty body.
+    """
+    head = whole.content
+    bare = head.model_copy(update={"tensors": {}}) if isinstance(head, Message) else b""
+    return dataclasses.replace(whole, content=bare, headers={**whole.headers, **more})
 
 
 def joined(notice: Envelope, body: Buffer | Message) -> Envelope:

@@ -270,6 +270,9 @@ class WorkerPort(Protocol):
     def bytes_down(self) -> int:
         """How many bytes of models this port has received."""
 
+    def want_exact_models(self) -> None:
+        """For an evaluator, before its first download: ignore ``transfer.bits``."""
+
     def progress(self) -> Progress | None:
         """Returns how far the present upload or download is; None if there is none."""
 

@@ -45,7 +45,7 @@ from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.participation import LONGEST_TURN_S, ParticipationTable
 from fluffle.schemas.tables.privacy import PrivacyTable
 from fluffle.schemas.tables.secure import SecureTable
-from fluffle.schemas.tables.steps import Steps
+from fluffle.schemas.tables.steps import Cast, Quantise, Steps, rounding_to
 from fluffle.schemas.tables.training import TrainingTable, WeightsTable
 
 #: Warns of keys without an effect.
@@ -113,6 +113,14 @@ class EvaluationTable(PlanTable):
     by_client: bool | None = None
 
 
+class TransferTable(Table):
+    """How models and updates travel; see docs/sending.md."""
+
+    #: Send models and updates with 16 or 8 bits for each weight. The aggregator's model, its
+    #: evaluations and the last version stay exact. Default: all travel exactly.
+    bits: Literal[16, 8] | None = None
+
+
 class CostTable(Table):
     """The price of a run, for the report. The price does not affect the run."""
 
@@ -163,6 +171,7 @@ class Experiment(Table):
     cost: CostTable | None = None
     #: Steps that clients apply to an update before they send it; see schemas/tables/steps.py.
     update: Steps | None = None
+    transfer: TransferTable | None = None
     privacy: PrivacyTable | None = None
     secure_aggregation: SecureTable | None = None
     admission: AdmissionTable = AdmissionTable()
@@ -181,9 +190,25 @@ class Experiment(Table):
         return self.concurrency + len(self.residents)
 
     @property
+    def bits(self) -> Literal[16, 8] | None:
+        """``transfer.bits``; None if models travel exactly."""
+        return self.transfer.bits if self.transfer else None
+
+    @property
+    def update_steps(self) -> Steps:
+        """``[[update]]``, and the rounding of ``transfer.bits`` unless updates are masked or have
+        their own.
+        """
+        steps = self.update or ()
+        is_rounded = any(isinstance(step, Cast | Quantise) for step in steps)
+        if self.bits is None or is_rounded or self.secure_aggregation is not None:
+            return steps
+        return (*steps, rounding_to(self.bits))
+
+    @property
     def needs_deltas(self) -> bool:
         """Whether updates are changed on their way, which works only with deltas."""
-        return bool(self.update or self.privacy or self.secure_aggregation)
+        return bool(self.update_steps or self.privacy or self.secure_aggregation)
 
     @property
     def keeps_weights(self) -> bool:

@@ -38,6 +38,8 @@ class Plan(Table):
     asks: Asks | None = None
     #: Steps that clients apply to an update before they send it.
     update: Steps | None = None
+    #: ``transfer.bits``: see ``schemas.rounded_model``. Workers of 0.4.0 refuse this key.
+    bits: Literal[16, 8] | None = None
     #: Which weights are sent.
     weights: WeightsTable | None = None
     #: If the newest version is more than this many versions ahead of a training's base version, the
@@ -138,7 +140,8 @@ class Plan(Table):
             identity="broker" if experiment.identity == "broker" else None,
             asks=asked_of_clients(asks, experiment.training),
             extras=extras or None,
-            update=experiment.update,
+            update=experiment.update_steps or None,
+            bits=experiment.bits,
             weights=experiment.weights,
             stops_beyond=experiment.stops_beyond,
             secure=secure_plan(experiment, helper_key),

@@ -35,6 +35,7 @@ class Proxy:
         """``target`` is the broker's URL."""
         self._target = target
         self._latency_s = 0.0
+        self._byte_s = 0.0
         self._refuses = False
         #: The bytes that have passed from the broker and to it, and the resets of ``reset_at``.
         self.down = self.up = self.resets = 0
@@ -55,6 +56,10 @@ class Proxy:
     def delay(self, seconds: float) -> None:
         """Every piece of up to 64 KB takes this long, one after the other; 0 heals."""
         self._call(lambda: setattr(self, "_latency_s", seconds))
+
+    def limit(self, bytes_a_second: float) -> None:
+        """No connection is faster than this."""
+        self._byte_s = 1 / bytes_a_second
 
     def refuse(self, refuses: bool) -> None:
         """New connections are reset as soon as they are made; False heals."""
@@ -168,8 +173,8 @@ class Proxy:
     ) -> None:
         with suppress(OSError):
             while data := await source.read(_CHUNK):
-                if self._latency_s:
-                    await asyncio.sleep(self._latency_s)
+                if pause_s := self._latency_s + len(data) * self._byte_s:
+                    await asyncio.sleep(pause_s)
                 if sink is pair.ours and self.down + len(data) > self._holds_at:
                     pair.deaf.add(sink)
                 if sink not in pair.deaf:

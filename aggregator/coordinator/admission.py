@@ -123,7 +123,7 @@ class UpdateAdmission:
             experiment.task.clients,
             experiment.residents,
             experiment.max_staleness,
-            experiment.update or (),
+            experiment.update_steps,
             code,
         )
         #: For each site, the newest base version of its counted updates.

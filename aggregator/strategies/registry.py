@@ -46,9 +46,10 @@ def make_strategy(
             "A strategy that uses evaluations does not work with aggregation.deterministic, "
             "because evaluations arrive at different times in each run."
         )
-    if experiment.update and strategy.sends == "weights":
+    if experiment.update_steps and strategy.sends == "weights":
+        key = "[[update]]" if experiment.update else "transfer.bits"
         raise UserError(
-            f"[[update]] changes deltas, but with {table.strategy}, clients send weights. Choose "
+            f"{key} changes deltas, but with {table.strategy}, clients send weights. Choose "
             "another aggregation.strategy, such as fedbuff."
         )
     return Masked.around(strategy, experiment)

@@ -200,7 +200,7 @@ def _folded(
         order = iter(sorted(updates, key=lambda pair: client_order(pair[0].client)))
     model = model_of(state)
     expected = update_spec(strategy, model)
-    steps = experiment.update or ()
+    steps = experiment.update_steps
     any_extras = takes_any_extras(strategy, experiment)
     for update, staleness in order:
         wanted = with_extras(expected, update, steps) if any_extras else expected

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import logging
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
 from functools import partial
 
 from fluffle.broker.memory_queues import Newest
-from fluffle.broker.parts import Parts, is_large
+from fluffle.broker.parts import EXACT, is_large, notice_of
 from fluffle.broker.rabbitmq.lead import Lead
 from fluffle.broker.rabbitmq.parts_stream import PartsStream
 from fluffle.broker.rabbitmq.publisher import SILENT_S, Publisher
@@ -20,11 +19,15 @@ from fluffle.broker.rabbitmq.slow_downloads import SlowDownloads
 from fluffle.broker.topology import STORE
 from fluffle.broker.transport import WEIGHTS, Envelope
 from fluffle.schemas import GlobalModel, tensors_sha256
+from fluffle.schemas.rounded_model import is_rounded, packed
 
 _log = logging.getLogger(__name__)
 
 #: A stream's last chunk may have several models, which arrive within this many seconds.
 _CHUNK_GAP_S = 0.25
+
+#: The headers with which a notice names the parts of its model.
+_Places = dict[str, int | str]
 
 
 class ModelStore:
@@ -37,7 +40,7 @@ class ModelStore:
         self._store = PartsStream(lead, lead.topology.model_parts)
         self.slow_downloads = SlowDownloads(self._store)
         #: The name of the model whose parts are sent early, and the future place of these parts.
-        self._ahead: tuple[str, Future[Parts | None]] | None = None
+        self._ahead: tuple[str, Future[_Places | None]] | None = None
         self._beside = ThreadPoolExecutor(1, "model parts")
 
     def close(self) -> None:
@@ -82,30 +85,37 @@ class ModelStore:
         if isinstance(model, GlobalModel):
             if model.plan.secure is not None:  # the helper's answer is as large, and has no parts
                 self._publisher.check_size(self._lead.topology.assign, envelope.size)
-            if is_large(envelope.size):
+            if is_rounded(model):  # the last version may have the same weights, but is exact
+                more[WEIGHTS] = f"{tensors_sha256(model.tensors)} in {model.plan.bits} bits"
+            elif is_large(envelope.size):
                 more[WEIGHTS] = tensors_sha256(model.tensors)
-        parts = self._sent_ahead(envelope.message_id) or self._put_if_large(envelope)
-        if parts is None:
+        places = self._sent_ahead(envelope.message_id) or self._put_if_large(envelope)
+        if places is None:
             if self._publisher.whole(envelope.size, partial(self._publish, envelope)):
                 return
-            parts = self._put(envelope)
-        notice = parts.notice(envelope)
-        more |= self.slow_downloads.headers()
-        self._publish(replace(notice, headers={**notice.headers, **more}))
+            places = self._put(envelope)
+        self._publish(notice_of(envelope, places | more | self.slow_downloads.headers()))
 
-    def _put_if_large(self, model: Envelope, ahead: bool = False) -> Parts | None:
-        """Send a large model's parts, and return their place. None: try to send it whole."""
-        if self._publisher.cuts(model.size) or (is_large(model.size) and self._store.exists()):
-            return self._put(model, ahead)
+    def _put_if_large(self, envelope: Envelope, ahead: bool = False) -> _Places | None:
+        """Send a large or rounded model's parts. None: try to send it whole."""
+        model = envelope.content
+        if isinstance(model, GlobalModel) and is_rounded(model) and self._store.exists():
+            places = self._put(Envelope.of(packed(model)), ahead)
+            if model.plan.evaluation.every_updates:
+                places |= {EXACT + key: value for key, value in self._put(envelope).items()}
+            return places
+        size = envelope.size
+        if self._publisher.cuts(size) or (is_large(size) and self._store.exists()):
+            return self._put(envelope, ahead)
         return None
 
-    def _put(self, model: Envelope, ahead: bool = False) -> Parts:
+    def _put(self, model: Envelope, ahead: bool = False) -> _Places:
         self.slow_downloads.rescue(model.size)
         parts = self._store.put(model, ahead)
         self.slow_downloads.add(parts)
-        return parts
+        return parts.headers()
 
-    def _sent_ahead(self, name: str) -> Parts | None:
+    def _sent_ahead(self, name: str) -> _Places | None:
         """Returns the place of this model's parts if they were sent early, once all are sent."""
         ahead = self._ahead
         self._ahead = None

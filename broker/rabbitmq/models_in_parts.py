@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from fluffle.base.sizes import MIB
 from fluffle.broker.memory_queues import Newest, Order
 from fluffle.broker.meter import Meter
-from fluffle.broker.parts import AHEAD, SIZE, InMemory, Parts, ReceivedParts, joined
+from fluffle.broker.parts import AHEAD, EXACT, SIZE, InMemory, Parts, ReceivedParts, joined
 from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.download import Download, Peek
 from fluffle.broker.rabbitmq.slow_downloads import moved_to, position
@@ -50,6 +50,7 @@ class ModelsInParts:
         self.announced = Newest()
         #: The size of all models, notices and parts that have arrived.
         self.bytes_down = 0
+        self.wants_exact = False
         self._link = link
         self._stream = stream
         self._emit = emit
@@ -71,7 +72,7 @@ class ModelsInParts:
     def offer(self, envelope: Envelope) -> None:
         """Take a model or a notice from the mailbox."""
         self.bytes_down += envelope.size
-        parts = Parts.of(envelope.headers)
+        parts = self._parts_of(envelope)
         if parts is None and SIZE in envelope.headers:
             return  # a notice that names no parts
         before = self.announced.envelope
@@ -92,7 +93,7 @@ class ModelsInParts:
         """
         self._reuse_weights()
         notice = self.announced.above(newer_than)
-        parts = Parts.of(notice.headers) if notice else None
+        parts = self._parts_of(notice) if notice else None
         if notice and parts and self._whole.above(newer_than) is None:
             self._want(notice, parts)
         return self._whole.above(newer_than)
@@ -117,6 +118,10 @@ class ModelsInParts:
         """After a reconnect, continue the download. Only for the I/O thread."""
         if self._fetch is not None:
             self._fetch.download.link_up()
+
+    def _parts_of(self, notice: Envelope) -> Parts | None:
+        exact = Parts.of(notice.headers, EXACT) if self.wants_exact else None
+        return exact or Parts.of(notice.headers)
 
     def _reuse_weights(self) -> None:
         notice = self.announced.above(self._whole.order)

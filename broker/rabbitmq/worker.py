@@ -120,6 +120,9 @@ class RabbitMQWorkerPort(Port):
     def bytes_down(self) -> int:
         return self._models.bytes_down
 
+    def want_exact_models(self) -> None:
+        self._models.wants_exact = True
+
     def progress(self) -> Progress | None:
         # No lock: a display holds its own lock here, which the log needs while it holds ours.
         uploads = self._uploads[:1]

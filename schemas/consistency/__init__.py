@@ -19,7 +19,7 @@ from fluffle.schemas.consistency.submodels import check_lora_ranks
 from fluffle.schemas.table import NoEffect, Table, check_idle_keys
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.schemas.tables.steps import remembers
+from fluffle.schemas.tables.steps import MAX_STEPS, remembers
 from fluffle.schemas.tables.training import ENGINES_WITH_LANES
 
 if TYPE_CHECKING:
@@ -43,9 +43,11 @@ def check_consistent(experiment: Experiment, *, stored: bool) -> None:
     averages = getattr(experiment.aggregation, "averages", None)
     if averages == "weights" and experiment.needs_deltas and not stored:
         why = "with [[update]], [privacy] or [secure_aggregation], which need deltas"
-        raise NoEffect("aggregation.averages", why)
+        raise NoEffect("aggregation.averages", "with transfer.bits" if experiment.bits else why)
     if experiment.participation.stop_stale and experiment.stops_beyond is None:
         raise NoEffect("participation.stop_stale", "without aggregation.max_staleness")
+    if len(experiment.update_steps) > MAX_STEPS:
+        raise ValueError(f"with transfer.bits, [[update]] can have {MAX_STEPS - 1} steps at most")
     check_decisions(experiment)
     _check_training(experiment, stored)
     _check_deterministic(experiment)

@@ -20,6 +20,7 @@ def against_submodels(experiment: Experiment) -> str | None:
         "[privacy], which protects only updates of the whole model": experiment.privacy,
         "[secure_aggregation], which adds only updates of one size": experiment.secure_aggregation,
         "[[update]], whose steps need updates of one size": experiment.update,
+        "transfer.bits, which needs updates of one size": experiment.bits,
         f"{strategy}, whose clients correct every weight": strategy in OF_STRATEGY,
         f"{strategy}, which would take the missing values for votes": strategy in _ROBUST,
     }

@@ -21,8 +21,10 @@ __all__ = [
     "Steps",
     "UpdateStep",
     "remembers",
+    "rounding_to",
 ]
 
+MAX_STEPS = 8
 #: The steps that come with Fluffle.
 STEPS = {
     "clip": Clip,
@@ -62,9 +64,14 @@ def _in_order(steps: tuple[UpdateStep, ...]) -> tuple[UpdateStep, ...]:
 #: The steps, in the order in which clients apply them. The aggregator reverses the last step first.
 Steps = Annotated[
     tuple[UpdateStep, ...],
-    Field(strict=False, min_length=1, max_length=8),
+    Field(strict=False, min_length=1, max_length=MAX_STEPS),
     AfterValidator(_in_order),
 ]
+
+
+def rounding_to(bits: int) -> Cast | Quantise:
+    """Returns the step for ``transfer.bits``. Unlike float16, bfloat16 holds large values, too."""
+    return Cast(kind="cast", dtype="bfloat16") if bits == 16 else Quantise(kind="quantise", bits=8)
 
 
 def remembers(steps: tuple[UpdateStep, ...]) -> bool:

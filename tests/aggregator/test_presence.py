@@ -11,6 +11,7 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Event, Experiment, RunStamp
+from fluffle.schemas.progress import Progress
 
 RUN = RunStamp(run_id="run", run_started=0, epoch=1)
 
@@ -101,6 +102,18 @@ def test_the_service_says_who_joined_this_run(tmp_path: Path, said: list[str]) -
     assert service.presence is not None
     assert service.presence.workers == 1
     service.close()
+
+
+def test_a_transfer_is_shown_until_the_next_message_or_for_a_while() -> None:
+    now = [0.0]
+    presence = Presence(lambda: now[0])
+    progress = Progress.of(Progress("downloading", 40, 225_000).headers())
+    for name in "ab":
+        presence.hear(joined(name), "", progress)
+    presence.saw("b")
+    assert [*map(presence.transfer_of, "ab")] == ["downloading, 40 %, 1.8 Mbit/s", ""]
+    now[0] = 60.0
+    assert presence.transfer_of("a") == ""
 
 
 def test_the_devices_that_workers_name_are_recorded_within_bounds(tmp_path: Path) -> None:

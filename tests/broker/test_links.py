@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -15,6 +16,7 @@ from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, tensors_sha256
 from fluffle.schemas.messages import order
+from fluffle.schemas.rounded_model import as_received
 from fluffle.schemas.tables.secure import SecurePlan
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
@@ -183,6 +185,28 @@ def test_an_evaluator_fetches_only_what_it_evaluates(leader, far, proxy, announc
     assert proxy.down < 2.1 * SIZE
 
 
+def test_with_8_bits_a_site_transfers_a_quarter_and_the_evaluator_gets_the_exact_model(
+    leader, far, proxy, announce, ports, rabbit, tmp_path, until
+):
+    plan = Plan.of(Experiment.model_validate(TABLES | {"transfer": {"bits": 8}}), "delta")
+    model, evaluator = version(1, plan=plan), ports.worker(rabbit.broker, "evaluator")
+    evaluator.want_exact_models()
+    with running(ResidentService(Gate(far), "far", models_folder=tmp_path)):
+        announce(model)
+        update = answer(leader)
+        assert max(proxy.down, proxy.up) < 0.3 * SIZE
+        assert evaluator.wait_model(None, PATIENCE_S).sha256() == model.sha256()
+        # The site has the weights that a simulated client would have
+        bases = [as_received(one.model()).tensors for one in (far.wait_model(None, 0), model)]
+        assert tensors_sha256(bases[0]) == tensors_sha256(bases[1])
+        announce(version(1, plan=plan, attempt=1, final=True))
+        until((tmp_path / "run/report.json").exists)
+    # The delta has no trace of the model's rounding, and the site keeps the exact model
+    assert update.tensors["range/trainable/w"] == pytest.approx([1, 1], abs=1e-6)
+    kept = np.load(tmp_path / "run/model.npz")["w"]
+    assert np.array_equal(kept, model.content.tensors["trainable/w"])
+
+
 @pytest.fixture
 def short_stream(monkeypatch):
     """The stream keeps six models of 8 MiB."""
@@ -212,6 +236,44 @@ def test_a_download_ends_although_its_stream_has_moved_on(
     # Then the worker gets the rest of its model
     assert far.wait_model(None, 2 * PATIENCE_S).sha256() == model.sha256()
     assert far.bytes_down < 1.2 * model.size
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(3600)
+def test_700_mb_at_30_mbit_pass_an_outage_of_six_minutes_each_way(
+    leader, far, proxy, announce, tmp_path
+):
+    size = 700_000_000
+    (tmp_path / "plain.py").write_text(TASK.replace(str(SIZE // 4), str(size // 4)))
+    answers = []
+
+    def lead_until(has_happened):
+        while not has_happened():
+            if (delivery := leader.receive(0.5)) and not delivery.is_event:
+                answers.append(delivery.envelope.message())
+
+    def outage(versions):
+        ends_at = time.monotonic() + 360
+        proxy.refuse(True)
+        proxy.swallow()
+        for number in versions:
+            leader.publish_model(version(number, size))
+        lead_until(lambda: time.monotonic() > ends_at)
+        proxy.refuse(False)
+
+    proxy.limit(30e6 / 8)
+    site = ResidentService(Gate(far), "far", on_turn=lambda _: site.stop())
+    with running(site):
+        announce(version(1, size))
+        lead_until(lambda: proxy.down > size / 2)
+        outage(versions=range(2, 10))  # more than the stream keeps
+        lead_until(lambda: answers or proxy.up > size / 2)
+        assert not answers
+        outage(versions=())
+        lead_until(lambda: answers)
+    assert answers[0].base_version == 1
+    assert np.allclose(answers[0].tensors["trainable/w"], 1)
+    assert max(proxy.down, proxy.up) < 1.05 * size
 
 
 def test_a_secure_run_is_refused_if_the_helpers_answer_would_not_fit(fragile, federation, ports):

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import fluffle as fl
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
@@ -93,6 +94,24 @@ def test_fewer_bytes_travel_and_arrive_sooner(tmp_path: Path) -> None:
     finished = [json.loads((tmp_path / name / "events.jsonl").read_text().splitlines()[-1])["at"]
                 for name in ("plain", "squeezed")]  # fmt: skip
     assert finished[1] < 0.8 * finished[0]
+
+
+def test_with_8_bits_a_quarter_travels_and_both_clocks_agree(tmp_path: Path) -> None:
+    tables = {key: BASE[key] for key in ("experiment", "evaluation")} | {
+        "task": {"name": f"{tmp_path}/softmax.py:Softmax", "clients": 3},
+        "participation": {"mode": "cohort", "sampling_rate": 1.0},
+        "aggregation": {"deterministic": True, "on_deadline": "extend", "keep_updates": True},
+    }
+
+    def run(name: str, clock: str, **more: Any) -> fl.Run:
+        return fl.run(tables | more, out=tmp_path / name, clock=clock, progress=False)
+
+    exact = run("exact", "virtual")
+    virtual, real = (run(clock, clock, transfer={"bits": 8}) for clock in ("virtual", "real"))
+    hashes = [one.summary["weights_sha256"] for one in (exact, virtual, real)]
+    assert hashes[0] != hashes[1] == hashes[2]
+    assert virtual.summary["bytes_down"] < 0.3 * exact.summary["bytes_down"]
+    assert virtual.verify(replay=True)
 
 
 def test_what_clients_remember_changes_no_byte_with_the_number_of_slots(tmp_path: Path) -> None:

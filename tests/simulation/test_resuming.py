@@ -45,6 +45,13 @@ def command(signals: dict[int, int], versions: int, **environment: str) -> Calla
     )
 
 
+def test_a_run_in_8_bits_continues_exactly(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fluffle.schemas.rounded_model._LEAST_VALUES", 1)
+    whole = run("whole", versions=6, bits=8)
+    run("parts", versions=3, bits=8)
+    assert record(run("parts", versions=6, bits=8).folder) == record(whole.folder)
+
+
 @pytest.mark.slow
 def test_a_run_that_is_killed_five_times_ends_the_same_and_trains_little_twice(here: Path) -> None:
     whole = run("whole", versions=50)

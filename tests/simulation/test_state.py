@@ -25,7 +25,8 @@ NOT_SAVED = {
         _started _states _stop _trainers _elsewhere devices slots""",
     "Clock": "",
     "Arrivals": "_always_there _clients _count _next_start _service",
-    "Clients": """trainings _at_work _counts _events _log _meanwhile _patience_s _pool _sized
+    "Clients": """trainings _at_work _counts _events _fetched _log _meanwhile _patience_s _pool
+        _sized
         _states _submit _tell_lost needed_states""",
     "SimulatedDevices": "_devices",
     "Evaluations": "_events _log _next_timer _submit _trainings",

@@ -94,6 +94,7 @@ def shape_of(plan: Plan) -> Plan:
             "residents": None,
             "identity": None,
             "update": None,
+            "bits": None,
             "sends": "delta",
             "task": plan.task.model_copy(update={"clients": 0}),
         }

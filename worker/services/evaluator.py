@@ -118,6 +118,7 @@ class EvaluatorService(Service):
         self._has_evaluated = False
 
     def _watch_models(self) -> None:
+        self._port.want_exact_models()
         cadence = Cadence()
         for model, _ in filter(None, models(self._port, self._id, self._shutdown.told)):
             if self._run_id not in ("", model.run.run_id):

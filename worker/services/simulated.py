@@ -11,6 +11,7 @@ from functools import partial
 
 from fluffle.base.saved import saved
 from fluffle.schemas import Assignment, ClientUpdate, GlobalModel, Plan
+from fluffle.schemas.rounded_model import saved_bytes
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices import DeviceOutcome, Devices, attack_of
 from fluffle.worker.engines.per_plan import PerPlan
@@ -72,7 +73,7 @@ class SimulatedDevices:
             return None
         yield turn.Begin(model, outcome)
         base = turn.base_of(model, assignment)
-        yield turn.Wait(outcome.download_s(payload_bytes(base)))
+        yield turn.Wait(outcome.download_s(download_bytes(model, assignment)))
         if outcome.lost_at == "before_training":
             return None
         result: ClientUpdate | BaseException | turn.TooOld | None = yield turn.Train(
@@ -94,6 +95,16 @@ class SimulatedDevices:
         sent = upload_bytes(plan, base) if result is None else payload_bytes(result.tensors)
         yield turn.Wait(outcome.upload_s(sent))
         return result if outcome.lost_at is None else None
+
+
+def download_bytes(model: GlobalModel, assignment: Assignment) -> int:
+    """Returns how many bytes a client receives for this turn."""
+    base = turn.base_of(model, assignment)
+    if model.plan.bits is None:
+        return payload_bytes(base)
+    # Weights that a strategy sends instead of the version's travel exactly.
+    of_version = {name: a for name, a in base.items() if a is model.tensors.get(name)}
+    return payload_bytes(base) - saved_bytes(model.model_copy(update={"tensors": of_version}))
 
 
 def describes_devices(plan: Plan) -> bool:

@@ -35,6 +35,7 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.messages import ModelNotice, order
+from fluffle.schemas.rounded_model import as_received
 from fluffle.schemas.tables.steps import Noise
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import make_slot_trainer
@@ -204,7 +205,8 @@ class Slot:
                         return self._initialise(assignment, plan)
                 case steps.Fetch(seen):
                     with self._span.start("wait for model"):
-                        return self._fetch(assignment, seen)
+                        model = self._fetch(assignment, seen)
+                    return model and as_received(model)
                 case steps.Available(next_start):
                     return self._wait_for_device(next_start, assignment.run)
                 case steps.Wait(seconds):

@@ -21,7 +21,7 @@ from typing import Any
 from fluffle.base.cores import cores
 from fluffle.base.memory import lack_of_memory
 from fluffle.broker import Closed, Envelope
-from fluffle.schemas import Event, GlobalModel, RunStamp, encoded_size
+from fluffle.schemas import Event, GlobalModel, RunStamp
 from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.run_status import TRAINED_ON
 from fluffle.worker.engines.hardware import device_in_use
@@ -132,7 +132,7 @@ class WorkerService(Service):
             self._on_model(model, received)
             if not model.final and joined != model.run:
                 self._join(model, joined)
-                size = model.size if isinstance(model, ModelNotice) else encoded_size(model)
+                size = model.size if isinstance(model, ModelNotice) else received
                 if lack := lack_of_memory(size, _SLOT_COPIES * self._slots, "WORKER_MEMORY"):
                     _log.warning("%s", lack)
                 joined = model.run

@@ -204,6 +204,10 @@ class Gate:
         """As ``WorkerPort.bytes_down``."""
         return self._port.bytes_down
 
+    def want_exact_models(self) -> None:
+        """As ``WorkerPort.want_exact_models``."""
+        self._port.want_exact_models()
+
     def progress(self) -> Progress | None:
         """As ``WorkerPort.progress``."""
         return self._port.progress()

@@ -20,6 +20,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
 from fluffle.schemas.reasons import REASONS
+from fluffle.schemas.rounded_model import as_received
 from fluffle.schemas.verdicts import COUNTED, answered_in, verdicts_in
 from fluffle.worker.services.answers import failed_update
 from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
@@ -95,7 +96,7 @@ class Participation:
             nonlocal training
             match step:
                 case Fetch():
-                    return own
+                    return as_received(own)
                 case Train():
                     try:
                         training = self._train(step)

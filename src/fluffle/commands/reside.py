@@ -21,6 +21,7 @@ from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
 from fluffle.commands import options
 from fluffle.commands.service import connect, may_leave_early, metrics_at, serve
 from fluffle.monitor.metrics import WorkerMetrics
+from fluffle.monitor.transfer_bar import transfer_bar
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, UserError
 from fluffle.sites.folder import SECRET
@@ -113,7 +114,8 @@ def reside(
             on_model=metrics.on_model,
             on_turn=metrics.on_turn,
         )
-        serve(service, gate.close, site.parent, on_stop)
+        with transfer_bar(port.progress):
+            serve(service, gate.close, site.parent, on_stop)
 
 
 def _first_connection(broker: RabbitMQBroker, site: SiteOptions) -> RabbitMQWorkerPort:

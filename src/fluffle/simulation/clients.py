@@ -35,6 +35,7 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.codec import encoded_size
+from fluffle.schemas.rounded_model import as_received
 from fluffle.simulation.bundles import Bundle
 from fluffle.simulation.events import EventLog, Events
 from fluffle.simulation.jobs import WORKER, InitialJob, TurnStart
@@ -48,7 +49,7 @@ from fluffle.worker.services.answers import (
     save_state,
     upload_bytes,
 )
-from fluffle.worker.services.simulated import SimulatedDevices, end_of
+from fluffle.worker.services.simulated import SimulatedDevices, download_bytes, end_of
 from fluffle.worker.services.turn import (
     Action,
     Actions,
@@ -156,6 +157,8 @@ class Clients:
         #: The last model with which a device began a turn, and the numbers of bytes that a client
         #: downloads and uploads for this model.
         self._sized: tuple[GlobalModel, tuple[int, int]] | None = None
+        #: The last model that a turn has fetched: exact, and as clients get it.
+        self._fetched: tuple[GlobalModel, GlobalModel] | None = None
 
     def free_at(self, client: str) -> float:
         """Returns the virtual time when the client has finished all its turns."""
@@ -236,7 +239,7 @@ class Clients:
             # ``match`` with classes is slower than these comparisons.
             if isinstance(action, Fetch):  # a model always arrives before its turns
                 if self.model is not None and is_newer(self.model, action.seen):
-                    reply = self.model
+                    reply = self._as_received(self.model)
             elif isinstance(action, Wait):
                 turn.wait(action.seconds)
             elif isinstance(action, Pause):
@@ -299,8 +302,8 @@ class Clients:
         if turn.assignment.packed_submodel:
             base = base_of(model, turn.assignment)
             download, upload = payload_bytes(base), upload_bytes(model.plan, base)
-        elif model.plan.extras or turn.assignment.tensors:
-            download = payload_bytes(base_of(model, turn.assignment))
+        elif model.plan.extras or model.plan.bits or turn.assignment.tensors:
+            download = download_bytes(model, turn.assignment)
         count = self._counts.of(model.plan)
         try:
             examples = count(client)
@@ -316,6 +319,11 @@ class Clients:
         )
         self._tell_end(client, outcome)
         self._log.note("start", client=client, turn=number, version=model.version)
+
+    def _as_received(self, model: GlobalModel) -> GlobalModel:
+        if self._fetched is None or self._fetched[0] is not model:
+            self._fetched = model, as_received(model)
+        return self._fetched[1]
 
     def _bytes_of(self, model: GlobalModel) -> tuple[int, int]:
         """Returns how many bytes a client downloads and uploads in a turn with this model."""

@@ -22,6 +22,7 @@ from fluffle.worker.services.answers import initial_update, make_update, payload
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import measured
 from fluffle.worker.services.job_slot import Trainers
+from fluffle.worker.services.simulated import download_bytes
 from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import Initialise, Train
 from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
@@ -78,7 +79,7 @@ class Training:
         """
         model = self.step.model
         trained.seconds = self.seconds
-        facts = {"worker": WORKER, "received_bytes": payload_bytes(self.step.base)}
+        facts = {"worker": WORKER, "received_bytes": download_bytes(model, self.step.assignment)}
         # ``Measured`` refers to the base, which must not travel back with the result.
         tensors = None if checked is None else dict(checked)
         norms = None if checked is None else checked.norms(model.tensors, model.plan.sends)

@@ -185,6 +185,9 @@ class FaultyWorkerPort:
     def bytes_down(self) -> int:
         return self.inner.bytes_down
 
+    def want_exact_models(self) -> None:
+        self.inner.want_exact_models()
+
     def progress(self) -> None:
         return None
 

@@ -1,0 +1,85 @@
+"""A model in fewer bits, for ``transfer.bits``.
+
+The rounding depends only on the model, the run's seed and the version. So a client trains from the
+same weights whether it gets the ``packed`` model from RabbitMQ, or the exact one within a process.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from fluffle.base.errors import UserError
+from fluffle.schemas.codec import MAX_RANK
+from fluffle.schemas.messages import GlobalModel
+from fluffle.schemas.tables.steps import rounding_to
+from fluffle.schemas.tensors import DTYPES, Tensors, dtype_name, is_float, spec
+from fluffle.schemas.transforms import Draws, restore
+
+#: Smaller tensors, such as biases and the scales of norms, save little and stay exact.
+_LEAST_VALUES = 256
+#: For each rounded tensor, an empty one with its dtype, and with its shape after a leading 0.
+_LIKE = "rounded_from/"
+
+
+def is_rounded(model: GlobalModel) -> bool:
+    """Returns whether clients get this model in fewer bits. The last version is exact."""
+    return bool(_to_round(model))
+
+
+def packed(model: GlobalModel) -> GlobalModel:
+    """Returns the model as it travels to clients."""
+    exact = _to_round(model)
+    if model.plan.bits is None or not exact:
+        return model
+    rng = np.random.default_rng([model.plan.seed, model.version, *_LIKE.encode()])
+    rounded = rounding_to(model.plan.bits).apply(exact, Draws(rng, rng))
+    likes = {_LIKE + name: np.empty((0, *a.shape), a.dtype) for name, a in exact.items()}
+    return model.model_copy(update={"tensors": model.tensors | rounded | likes})
+
+
+def as_received(model: GlobalModel) -> GlobalModel:
+    """Returns the model from which clients train, for an exact or a ``packed`` one. Raises:
+    UserError.
+    """
+    if model.plan.bits is None:
+        return model
+    step = rounding_to(model.plan.bits)
+    tensors = dict(packed(model).tensors)
+    likes = {name: tensors.pop(name) for name in [*tensors] if name.startswith(_LIKE)}
+    before = {name.removeprefix(_LIKE): (dtype_name(a), a.shape[1:]) for name, a in likes.items()}
+    sent = step.spec(before)
+    try:
+        restored = restore([step], {name: tensors[name] for name in sent}, before)
+    except (KeyError, ValueError):
+        raise UserError("the aggregator has sent tensors that do not fit transfer.bits") from None
+    for array in restored.values():
+        array.flags.writeable = False
+    kept = {name: a for name, a in tensors.items() if name in before or name not in sent}
+    return model.model_copy(update={"tensors": kept | restored})
+
+
+def saved_bytes(model: GlobalModel) -> int:
+    """Returns how many bytes fewer the tensors of the ``packed`` model have."""
+    if model.plan.bits is None:
+        return 0
+    exact = _to_round(model)
+    sent = rounding_to(model.plan.bits).spec(spec(exact)).values()
+    after = sum(math.prod(shape) * DTYPES[dtype].itemsize for dtype, shape in sent)
+    return sum(array.nbytes for array in exact.values()) - after
+
+
+def _to_round(model: GlobalModel) -> Tensors:
+    bits = model.plan.bits
+    if bits is None or model.final:
+        return {}
+    return {
+        name: array
+        for name, array in model.tensors.items()
+        if name.startswith("trainable/")
+        and is_float(array)
+        and 8 * array.itemsize > bits
+        and array.size >= _LEAST_VALUES
+        and array.ndim < MAX_RANK
+    }
