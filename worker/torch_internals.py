@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import nullcontext
 from inspect import isfunction
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +32,16 @@ def trainer_counters(kind: type) -> list[str]:
     return [
         n for n, one in getters.items() if isfunction(one) and "_trainer" in one.__code__.co_names
     ]
+
+
+def uncompiled() -> Any:
+    """Returns a context without ``torch.compile``, whose few recompilations trials would use up."""
+    import torch
+
+    may_compile = "torch._dynamo" in sys.modules  # to import it takes seconds
+    if may_compile and hasattr(torch.compiler, "set_stance"):  # since PyTorch 2.6
+        return torch.compiler.set_stance("force_eager")
+    return nullcontext()
 
 
 def has_hooks(parameter: Tensor) -> bool:

@@ -57,6 +57,14 @@ def test_a_mask_of_release_040_keeps_its_result_with_weights_of_zeros(said) -> N
     assert "as release 0.4.0 did. State what it divides by" in str(said)
 
 
+def test_padding_that_no_trial_batch_has_keeps_its_result() -> None:
+    x, y = TAGGED[0], torch.ones(40, 9, dtype=torch.int64)
+    y[15, 1:] = -100
+    task = task_of(nn.Linear(4, 3), (x, y), loss=lambda o, y: F.cross_entropy(o.mT, y))
+    model, found = turn(task, batch_size=2)
+    assert found["loss"] == pytest.approx(F.cross_entropy(model(x).mT, y).item(), rel=1e-5)
+
+
 def test_dropout_batch_norm_and_random_transforms_are_no_false_alarm(said) -> None:
     class Noisy(torch.utils.data.Subset):
         def __getitems__(self, places: list[int]) -> Any:
@@ -219,7 +227,6 @@ class Warming(nn.Sequential):
 def test_a_counter_of_lightning_is_named(said) -> None:
     with pytest.raises(fl.UserError, match=r"depends on self\.global_step"):
         turn(task_of(Warming(lambda model: min(1, model.global_step / 5))))
-    said.clear()
     turn(task_of(Warming(lambda model: 1 + 0 * model.global_step)))
     assert "self.global_step is always 0" in str(said)
     assert turn(task_of(Warming(lambda model: min(1, model.steps / 5))))[0].steps == 3

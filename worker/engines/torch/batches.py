@@ -135,7 +135,7 @@ class Batches:
             return order[:count]
         _, firsts, sizes = np.unique(self._y[order], return_index=True, return_counts=True)
         rare = firsts[sizes.argsort(kind="stable")[: count // 2]]
-        return order[np.union1d(rare, np.arange(min(count, len(order))))[-count:]]
+        return np.concatenate([order[rare], np.delete(order, rare)])[:count]
 
     def take(self, indices: Indices, seeds_items: bool = False) -> TorchBatch:
         """Returns these examples as a batch. seeds_items: whether an item's random transforms are

@@ -259,9 +259,10 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
         except UserError:
             raise
         except Exception as error:
+            line = error_line(error, trainer.task).rstrip(".")
             if trainer.objective.has_step and not has_step(trainer.task):
                 raise UserError(
-                    f"the model's training_step fails: {error_line(error, trainer.task)}. "
+                    f"the model's training_step fails: {line}. "
                     "If it needs self.trainer, give the task a loss= or a step= instead."
                 ) from error
             is_of_tensors = isinstance(error, RuntimeError | ValueError | IndexError | TypeError)
@@ -269,7 +270,7 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
                 raise
             raise UserError(
                 f"{part}(): the model or the loss does not accept a batch of {_shown(batch.x, 'x')}"
-                f" and {_shown(batch.y, 'y')}: {error_line(error, trainer.task)}{_advice(batch)}"
+                f" and {_shown(batch.y, 'y')}: {line}{_advice(batch)}"
             ) from error
         if probe.training:
             if not loss.requires_grad:

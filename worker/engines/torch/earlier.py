@@ -1,4 +1,4 @@
-"""Keeps the results of programs for releases 0.3.0 and 0.4.0. Each use causes a warning.
+"""Keeps the results of programs for releases 0.3.0 and 0.4.0, and says what to change.
 
 0.3.0 converted batches and targets for the user's functions. 0.4.0 left out columns, and found out
 what a task now states in ``batch_weight``, ``outputs`` and ``ignore_index``.
@@ -35,6 +35,7 @@ from fluffle.worker.engines.torch.targets import IGNORED, Targets
 from fluffle.worker.tasks.torch.data import with_tensors
 from fluffle.worker.tasks.torch.labels import LABEL_KEYS
 from fluffle.worker.tasks.torch.task import Measure, Outputs, TorchTask, has_collate, loading_of
+from fluffle.worker.torch_internals import uncompiled
 
 #: The share by which equal losses may differ in float32, and after a change of dtypes.
 _EXACT = 1e-6
@@ -258,9 +259,13 @@ def _find_weight(probe: Probe, objective: _Objective) -> None:
     if objective.batch_weight is not None or not objective.has_own_loss:
         return
     by_examples = probe.difference()
-    if by_examples is not None and by_examples <= _EXACT:
-        return
     objective.watches = True
+    if by_examples is not None and by_examples <= _EXACT:
+        # If the loss counts something else, such as tokens, other batches may still have padding.
+        probe.steady_loss(probe.indices, probe.training)
+        if float(objective.divisor or 0) in (0, len(probe.indices)):
+            objective.watches = False
+            return
     losses, divisors = np.zeros((2, 2))
     for indices, twice in product(probe.samples(min_size=2), (0, 1)):
         repeated = np.tile(indices[: len(indices) // 2], 1 + twice)
@@ -270,16 +275,17 @@ def _find_weight(probe: Probe, objective: _Objective) -> None:
     if divisors[0] == divisors[1] and 1.5 * losses[0] < losses[1] < 2.7 * losses[0]:
         objective.watches, objective.batch_weight = False, "sum"
         statement = "batch_weight='sum'"
-    elif by_examples is None:
+    elif by_examples is None:  # with micro batches, the check before the run says so
+        objective.watches = divisors[0] < divisors[1] or not divisors[0]
         return
-    elif (probe.difference() or 0.0) < by_examples:
+    elif divisors[0] < divisors[1] and (probe.difference() or 0.0) < max(by_examples, _EXACT):
         statement = "what it divides by, as in batch_weight=lambda batch: (batch[1] != -100).sum()"
     else:
         objective.watches = False
         return
     warnings_of(objective.task)["batch_weight"] = (
-        "the loss is no mean over the examples of a batch, so Fluffle weighs batches as release "
-        f"0.4.0 did. State {statement}."
+        "the loss does not divide by the number of examples, so Fluffle weighs batches as "
+        f"release 0.4.0 did. State {statement}."
     )
 
 
@@ -377,7 +383,7 @@ def _find_outputs(probe: Probe, objective: _Objective) -> None:
     probe.reset(probe.training)
     with seeded(probe.seed):
         batch = probe.batch()
-        with _LabelUses(batch) as uses:
+        with uncompiled(), _LabelUses(batch) as uses:
             objective.loss(batch, len(probe.indices))
     outputs, y = objective.outputs, batch.y
     statements = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from functools import partial
+from functools import cache, partial
 
 from torch import nn
 
@@ -28,8 +28,12 @@ class Counters:
             if own := {name: property(partial(self._get, name)) for name in trainer_counters(kind)}:
                 module.__class__ = type(kind.__name__, (kind,), own)
 
-    def _get(self, name: str, _: nn.Module) -> int:
-        if name not in self.read:
-            self.read.add(name)
-            _log.warning("self.%s is always 0, because there is no Trainer. %s", name, REMEDY)
+    def _get(self, name: str, module: nn.Module) -> int:
+        self.read.add(name)
+        _warn_once(type(module).__name__, name)
         return self.value
+
+
+@cache
+def _warn_once(owner: str, name: str) -> None:
+    _log.warning("in %s, self.%s is always 0, because there is no Trainer. %s", owner, name, REMEDY)

@@ -15,6 +15,7 @@ from fluffle.base.generators import seeded
 from fluffle.worker.engines.torch.batches import Batches, TorchBatch
 from fluffle.worker.engines.torch.objective import BATCH_NORMS, Objective
 from fluffle.worker.tasks.by_client import Indices
+from fluffle.worker.torch_internals import uncompiled
 
 #: A comparison uses at most so many batches, of at most so many examples.
 _MAX_BATCHES = 6
@@ -122,7 +123,7 @@ class Probe:
             for parameter in self._trainable():
                 if parameter.ndim > 1 and not parameter.any():
                     parameter.detach().normal_(std=_NOISE)
-        with seeded(draw):
+        with seeded(draw), uncompiled():
             batch = self.batches.take(indices, seeds_items=True)
             return batch, self.objective.loss(batch, len(indices))
 

@@ -18,9 +18,11 @@ from fluffle.worker.engines.torch.predictions import THRESHOLDS, aligned
 from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.tasks.task import examples_of
+from fluffle.worker.tasks.torch.task import loading_of
 
 #: With the weights multiplied by these factors, logits leave the range of probabilities.
 _FACTORS = (16.0, -16.0)
+_OF_LABELS = (nn.BCEWithLogitsLoss, nn.BCELoss, nn.MultiLabelSoftMarginLoss)
 
 
 def check_targets(probe: Probe, outputs: Nested, y: Nested) -> None:
@@ -32,7 +34,7 @@ def check_targets(probe: Probe, outputs: Nested, y: Nested) -> None:
         return
     if objective.is_loss(nn.SoftMarginLoss, nn.HingeEmbeddingLoss):
         _refuse(probe, y, lambda labels: abs(labels) != 1, "this loss takes the labels -1 and 1.")
-    elif objective.outputs_kind in THRESHOLDS or objective.is_loss(nn.MultiLabelSoftMarginLoss):
+    elif loading_of(objective.task).outputs in THRESHOLDS or objective.is_loss(*_OF_LABELS):
         rule = "labels for yes or no must be 0 to 1. Convert them, as in y == 2 or y / 255."
         more = " If your loss leaves this label out, state ignore_index=." * objective.has_own_loss
         _refuse(probe, y, lambda labels: (labels < 0) | (labels > 1), rule + more)
