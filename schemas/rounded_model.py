@@ -15,7 +15,9 @@ from fluffle.schemas.codec import MAX_RANK
 from fluffle.schemas.messages import GlobalModel
 from fluffle.schemas.tables.steps import rounding_to
 from fluffle.schemas.tensors import DTYPES, Tensors, dtype_name, is_float, spec
-from fluffle.schemas.transforms import Draws, restore
+from fluffle.schemas.transforms import Draws
+from fluffle.schemas.transforms.base import Transform
+from fluffle.schemas.transforms.rounding import QuantiseBlocks
 
 #: Smaller tensors, such as biases and the scales of norms, save little and stay exact.
 _LEAST_VALUES = 256
@@ -34,7 +36,7 @@ def packed(model: GlobalModel) -> GlobalModel:
     if model.plan.bits is None or not exact:
         return model
     rng = np.random.default_rng([model.plan.seed, model.version, *_LIKE.encode()])
-    rounded = rounding_to(model.plan.bits).apply(exact, Draws(rng, rng))
+    rounded = _transform(model.plan.bits).apply(exact, Draws(rng, rng))
     likes = {_LIKE + name: np.empty((0, *a.shape), a.dtype) for name, a in exact.items()}
     return model.model_copy(update={"tensors": model.tensors | rounded | likes})
 
@@ -45,15 +47,14 @@ def as_received(model: GlobalModel) -> GlobalModel:
     """
     if model.plan.bits is None:
         return model
-    step = rounding_to(model.plan.bits)
+    step = _transform(model.plan.bits)
     tensors = dict(packed(model).tensors)
     likes = {name: tensors.pop(name) for name in [*tensors] if name.startswith(_LIKE)}
     before = {name.removeprefix(_LIKE): (dtype_name(a), a.shape[1:]) for name, a in likes.items()}
     sent = step.spec(before)
-    try:
-        restored = restore([step], {name: tensors[name] for name in sent}, before)
-    except (KeyError, ValueError):
-        raise UserError("the aggregator has sent tensors that do not fit transfer.bits") from None
+    if not sent.items() <= spec(tensors).items():
+        raise UserError("the aggregator has sent tensors that do not fit transfer.bits")
+    restored = step.restore(tensors, before)
     for array in restored.values():
         array.flags.writeable = False
     kept = {name: a for name, a in tensors.items() if name in before or name not in sent}
@@ -65,9 +66,13 @@ def saved_bytes(model: GlobalModel) -> int:
     if model.plan.bits is None:
         return 0
     exact = _to_round(model)
-    sent = rounding_to(model.plan.bits).spec(spec(exact)).values()
+    sent = _transform(model.plan.bits).spec(spec(exact)).values()
     after = sum(math.prod(shape) * DTYPES[dtype].itemsize for dtype, shape in sent)
     return sum(array.nbytes for array in exact.values()) - after
+
+
+def _transform(bits: int) -> Transform:
+    return QuantiseBlocks() if bits == 8 else rounding_to(bits)
 
 
 def _to_round(model: GlobalModel) -> Tensors:

@@ -23,6 +23,9 @@ from fluffle.schemas.tensors import Spec, Tensors
 from fluffle.schemas.transforms.base import Draws, Floats, OwnStep, changed, is_trainable
 
 _LARGEST_HALF = float(np.finfo(np.float16).max)
+_SMALLEST = np.finfo(np.float32).tiny
+#: How many weights share a range. The ranges add a sixteenth to the bytes.
+_BLOCK = 128
 
 
 class Quantise(OwnStep):
@@ -129,6 +132,44 @@ class Cast(OwnStep):
             if is_trainable(name) and self.dtype == "bfloat16":
                 array = (array.astype(np.uint32) << np.uint32(16)).view(np.float32)
             restored[name] = array.astype(dtype, copy=False)
+        return restored
+
+
+class QuantiseBlocks:
+    """8 bits for each weight of a model: the nearest level in the range of its block. Pretrained
+    weights have outliers, which would make the levels of a whole tensor too coarse.
+    """
+
+    def spec(self, before: Spec) -> Spec:
+        """Returns the spec of the levels, and of each block's lowest value and step."""
+        after: Spec = {}
+        for name, (_, shape) in before.items():
+            blocks = -(-math.prod(shape) // _BLOCK)
+            after[name] = ("uint8", (blocks, _BLOCK))
+            after[_range(name)] = ("float32", (2, blocks, 1))
+        return after
+
+    def apply(self, tensors: Tensors, draws: Draws) -> Tensors:
+        """Round each value to the nearest of 256 levels."""
+        sent: Tensors = {}
+        for name, array in tensors.items():
+            padded = np.pad(array.reshape(-1), (0, -array.size % _BLOCK), mode="edge")
+            x = padded.astype(np.float32, copy=False).reshape(-1, _BLOCK)
+            low = x.min(axis=1, keepdims=True)
+            step = np.maximum((x.max(axis=1, keepdims=True) - low) / 255, _SMALLEST)
+            x -= low
+            x /= step
+            sent[name] = np.rint(x, out=x).astype(np.uint8)
+            sent[_range(name)] = np.stack([low, step])
+        return sent
+
+    def restore(self, tensors: Tensors, before: Spec) -> Tensors:
+        """Converts the levels back."""
+        restored: Tensors = {}
+        for name, (dtype, shape) in before.items():
+            low, step = tensors[_range(name)]
+            values = (tensors[name] * step + low).reshape(-1)[: math.prod(shape)]
+            restored[name] = values.astype(dtype, copy=False).reshape(shape)
         return restored
 
 

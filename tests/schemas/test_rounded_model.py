@@ -39,6 +39,12 @@ def test_clients_get_the_same_near_weights_on_every_way(bits):
         assert error <= (0 if is_exact else np.ptp(exact.astype(float)) / 128)
 
 
+def test_an_outlier_leaves_distant_weights_precise():
+    exact = np.append(np.linspace(-1, 1, 1000), 1e4)
+    model = model_in(8).model_copy(update={"tensors": {"trainable/0": exact}})
+    assert np.allclose(as_received(model).tensors["trainable/0"][:800], exact[:800], atol=1e-3)
+
+
 def test_tensors_that_do_not_fit_are_refused():
     sent = packed(model_in(8))
     for name in ("", "range/", "rounded_from/"):
