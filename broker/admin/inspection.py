@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pika.adapters.blocking_connection import BlockingChannel
-from pika.spec import Basic, BasicProperties
+from pika.exceptions import ConnectionClosedByBroker
+from pika.spec import INTERNAL_ERROR, Basic, BasicProperties
 
 from fluffle.broker.admin.session import NoAnswer, Session, count, open_session
 from fluffle.broker.memory_queues import Newest
@@ -168,5 +169,10 @@ def _read_end(
         while not keeps_growing and (left_s := until - time.monotonic()) > 0:
             session.connection.process_data_events(time_limit=left_s)
 
-    refusal = _ask(session, read, last=True)
+    try:
+        refusal = _ask(session, read, last=True)
+    except ConnectionClosedByBroker as error:
+        if error.reply_code != INTERNAL_ERROR:
+            raise
+        refusal = str(error.reply_text)  # RabbitMQ 3.10, while it is still making the stream
     return _StreamEnd(refusal, waiting, keeps_growing)
