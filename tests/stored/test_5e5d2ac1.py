@@ -3,74 +3,37 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import pytest
 
 import fluffle as fl
 from fluffle.simulation.checkpoints import Checkpoint, Unusable
 from fluffle.sites.proposals import study_of
-from tests.stored.commands import HERE, asked, fluffle, unpack, versions
+from tests.stored.checks import check_continues, check_read, expected_of
+from tests.stored.commands import asked, fluffle, unpack, versions
 
-EXPECTED: dict[str, Any] = json.loads((HERE / "5e5d2ac1" / "expected.json").read_text())
+RELEASE = "5e5d2ac1"
+EXPECTED = expected_of(RELEASE)
 RUNS = [name for name, facts in EXPECTED.items() if isinstance(facts, dict) and "export" in facts]
 STOPPED = [
     name
     for name in RUNS
     if f"{name} resumed" in EXPECTED and not name.startswith(("torch", "flower"))
 ]
-KEYS = "status versions updates_counted updates_rejected dropouts failures weights_sha256 bytes_up"
-
-
-@pytest.fixture(scope="module")
-def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    place = tmp_path_factory.mktemp("stored")
-    unpack("5e5d2ac1/stored.tar.gz", place)
-    return place
-
-
-@pytest.fixture
-def runs(unpacked: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.chdir(unpacked)  # the files name each other from there
-    monkeypatch.setenv("TINY_COUNT", str(tmp_path / "trainings"))  # a byte for each training
-    return unpacked / "runs"
 
 
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_is_read_as_its_release_read_it(name: str, runs: Path, tmp_path: Path) -> None:
-    run, before = runs / name, EXPECTED[name]
-    summary = asked("show", run)["summary"]
-    assert {key: summary[key] for key in KEYS.split()} == {key: before[key] for key in KEYS.split()}
-    assert fl.load(run).experiment.aggregation.strategy == before["strategy"]
-    replays = (run / "updates").exists() and before["verify"] == [0, []]
-    assert asked("verify", run, *["--replay"] * replays)["problems"] == []
-    code, _, err = fluffle("export", run, "--format", "npz", "--out", tmp_path / "model.npz")
-    assert code == 0, err
-    with np.load(tmp_path / "model.npz") as arrays:
-        content = b"".join(arrays[key].tobytes() for key in sorted(arrays.files))
-    assert hashlib.sha256(content).hexdigest()[:16] == before["export"]
+    check_read(runs / name, EXPECTED[name], tmp_path)
 
 
 @pytest.mark.parametrize("name", STOPPED)
 def test_a_run_continues_without_training_again(name: str, runs: Path, tmp_path: Path) -> None:
-    run = shutil.copytree(runs / name, tmp_path / name)
-    before, expected = versions(run), EXPECTED[f"{name} resumed"]
-    experiment, clock, _ = name.split("-")
-    summary = asked("run", f"{experiment}.toml", "--clock", clock, "--slots", 1, "--out", run)
-    assert (summary["status"], summary["versions"]) == ("finished", expected["versions"])
-    assert 0 < (tmp_path / "trainings").stat().st_size < summary["updates_counted"]
-    assert versions(run)[: len(before)] == before
-    assert fl.load(run).experiment.aggregation.strategy == EXPECTED[name]["strategy"]
-    assert asked("verify", run)["problems"] == []
-    if clock == "virtual":  # the last digits may depend on the processor
-        whole = asked("show", runs / f"{experiment}-virtual")["summary"]
-        assert summary["metrics"] == pytest.approx(whole["metrics"], rel=1e-5)
+    check_continues(shutil.copytree(runs / name, tmp_path / name), EXPECTED)
 
 
 def test_a_finished_run_goes_on_to_a_higher_limit(runs: Path, tmp_path: Path) -> None:

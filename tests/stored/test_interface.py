@@ -1,4 +1,4 @@
-"""Everything that release 0.3.0 (5e5d2ac1) offered to programs is still there."""
+"""Everything that the releases since 0.3.0 offered to programs is still there."""
 
 from __future__ import annotations
 
@@ -16,19 +16,24 @@ import pytest
 from tests.stored import interface
 from tests.stored.commands import HERE, asked, fluffle, unpack
 
-OFFERED = json.loads(gzip.decompress((HERE / "5e5d2ac1" / "interface.json.gz").read_bytes()))
+#: An experiment in each release's archive.
+EXPERIMENTS = {"5e5d2ac1": "paced.toml", "a3a11c07": "balanced.toml"}
 QUICK = ("--clock", "virtual", "--set", "versions=3")
 SWEEP = ("--grid", "quorum=2,3", "--seeds", 2, "--target", 0.5)
 #: Commands with ``--json``. Later ones read what earlier ones write.
 COMMANDS = {
-    "run": ("run", "paced.toml", *QUICK, "--out", "new/run"),
+    "run": ("run", "any.toml", *QUICK, "--out", "new/run"),
     "run with privacy": ("run", "private.toml", *QUICK, "--out", "new/private"),
-    "sweep": ("sweep", "paced.toml", *QUICK, *SWEEP, "--out", "new/sweep"),
+    "sweep": ("sweep", "any.toml", *QUICK, *SWEEP, "--out", "new/sweep"),
     "results": ("results", "new/sweep", "--target", 0.5),
     "results --over-seeds": ("results", "new/sweep", "--over-seeds"),
     "show": ("show", "new/run"),
     "show of own models": ("show", "runs/torch-virtual"),
     "show of a Flower app": ("show", "runs/flower-virtual-stopped"),
+    "show of a table": ("show", "runs/keras-virtual"),
+    "show of a language model": ("show", "runs/language-virtual"),
+    "show of sites": ("show", "runs/study"),
+    "results with baselines": ("results", "runs/keras-virtual"),
     "status": ("status", "new/run"),
     "status of sites": ("status", "runs/study"),
     "verify": ("verify", "new/run", "--replay"),
@@ -39,75 +44,91 @@ COMMANDS = {
 }
 
 
+@pytest.fixture(params=EXPERIMENTS)
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture
-def stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    unpack("5e5d2ac1/stored.tar.gz", tmp_path)
+def stored(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    unpack(f"{release}/stored.tar.gz", tmp_path)
     monkeypatch.chdir(tmp_path)
+    Path(EXPERIMENTS[release]).rename("any.toml")
     monkeypatch.setenv("TINY_COUNT", str(tmp_path / "trainings"))
 
 
-def breaks(part: str, now: dict[str, Any], only_these: bool = False) -> list[str]:
-    then = {name: was for name, was in OFFERED[part].items() if name in now or not only_these}
+def offered(release: str) -> dict[str, Any]:
+    return json.loads(gzip.decompress((HERE / release / "interface.json.gz").read_bytes()))
+
+
+def breaks(release: str, part: str, now: dict[str, Any], only_these: bool = False) -> list[str]:
+    then = {key: was for key, was in offered(release)[part].items() if key in now or not only_these}
     assert then
     return [*interface.broken({part: then}, {part: json.loads(json.dumps(now))})]
 
 
 @pytest.mark.parametrize("part", ["names", "commands", "keys"])
-def test_names_flags_and_keys_stay(part: str) -> None:
-    assert breaks(part, getattr(interface, part)()) == []
+def test_names_flags_and_keys_stay(release: str, part: str) -> None:
+    assert breaks(release, part, getattr(interface, part)()) == []
 
 
-def test_a_removed_flag_and_another_default_would_be_noticed() -> None:
+def test_a_removed_flag_and_another_default_would_be_noticed(release: str) -> None:
     commands = interface.commands()
     del commands["fluffle run"]["flags"]["--out"]
-    assert breaks("commands", commands) == ["commands: fluffle run --out is gone"]
+    assert breaks(release, "commands", commands) == ["commands: fluffle run --out is gone"]
     keys = interface.keys()
     keys["training.epochs"]["default"] = 7
-    assert breaks("keys", keys) == ["keys: training.epochs default was 1, is 7"]
+    assert breaks(release, "keys", keys) == ["keys: training.epochs default was 1, is 7"]
 
 
 @pytest.mark.usefixtures("stored")
-def test_prometheus_metrics_stay() -> None:
-    assert breaks("metrics", interface.metrics("runs/study")) == []
+def test_prometheus_metrics_stay(release: str) -> None:
+    assert breaks(release, "metrics", interface.metrics("runs/study")) == []
 
 
 @pytest.mark.usefixtures("stored")
-def test_the_keys_of_json_stay() -> None:
-    found = {name: interface.paths(asked(*words)) for name, words in COMMANDS.items()}
+def test_the_keys_of_json_stay(release: str) -> None:
+    known = offered(release)["json"]
+    found = {name: interface.paths(asked(*COMMANDS[name])) for name in COMMANDS if name in known}
     fluffle("export", "new/run", "--format", "jsonl", "--out", "new/run/metrics.jsonl")
     for name in ("metrics.jsonl", "events.jsonl"):
         lines = Path("new/run", name).read_text().splitlines()
         found[name] = interface.paths([*map(json.loads, lines)])
-    assert breaks("json", found, only_these=True) == []
+    assert breaks(release, "json", found, only_these=True) == []
 
 
 @pytest.mark.usefixtures("stored")
-def test_exit_codes_stay() -> None:
-    for file in Path("runs/extras-virtual/weights").iterdir():
+def test_exit_codes_stay(release: str) -> None:
+    stem = Path(EXPERIMENTS[release]).stem
+    for file in Path(f"runs/{stem}-virtual/weights").iterdir():
         file.write_bytes(file.read_bytes()[:-1] + b"x")
     commands = {
-        "verify of a damaged run": ("verify", "runs/extras-virtual"),
+        "verify of a damaged run": ("verify", f"runs/{stem}-virtual"),
+        "verify of a damaged remembered update": ("verify", f"runs/{stem}-virtual"),
+        "baselines": ("baselines", "runs/words-virtual", "--turns", "2", "--data", "."),
+        "baselines of no run": ("baselines", "nothing"),
+        "backup": ("backup", "runs/study", "new/backup"),
         "verify of no run": ("verify", "nothing"),
-        "run with an unknown key": ("run", "paced.toml", "--set", "aggregation.nothing=1"),
+        "run with an unknown key": ("run", "any.toml", "--set", "aggregation.nothing=1"),
         "run of no file": ("run", "nothing.toml"),
-        "run of a finished run": ("run", "paced.toml", "--out", "runs/paced-real", "--json"),
-        "run of one turn": ("run", "paced.toml", "--one-turn", "0"),
+        "run of a finished run": ("run", "any.toml", "--out", f"runs/{stem}-real", "--json"),
+        "run of one turn": ("run", "any.toml", "--one-turn", "0"),
         "rollback": ("rollback", "runs/study", "--before-site", "north", "--out", "new/back"),
         "approval of no study": ("site", "approve", "sites/north", "0" * 12, "--data", "."),
     }
-    codes = {name: fluffle(*words)[0] for name, words in commands.items()}
-    assert breaks("exit codes", codes) == []
+    codes = {name: fluffle(*commands[name])[0] for name in offered(release)["exit codes"]}
+    assert breaks(release, "exit codes", codes) == []
 
 
 @pytest.mark.usefixtures("stored")
-def test_the_routes_of_the_live_page_stay() -> None:
+def test_the_routes_of_the_live_page_stay(release: str) -> None:
     words = [sys.executable, "-m", "fluffle", "watch", "runs/study", "--port", "0"]
     routes, keys = {}, {}
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as page:
         try:
             addresses = (re.search(rb"127.0.0.1:(\d+)", line) for line in page.stdout)
             port = int(next(filter(None, addresses))[1])
-            for route in OFFERED["routes"]:
+            for route in offered(release)["routes"]:
                 connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
                 connection.request("GET", route)
                 answer = connection.getresponse()
@@ -118,4 +139,4 @@ def test_the_routes_of_the_live_page_stay() -> None:
                 connection.close()
         finally:
             page.terminate()
-    assert breaks("routes", routes) + breaks("json", keys, only_these=True) == []
+    assert breaks(release, "routes", routes) + breaks(release, "json", keys, only_these=True) == []
