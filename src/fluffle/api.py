@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from fluffle.base import logs
 from fluffle.base.errors import OneLine
 from fluffle.config.sources import Source, resolve
+from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
 from fluffle.results.frames import warn_of_missing
 from fluffle.results.run import Run, keep_task
@@ -92,7 +93,7 @@ def run(
     from fluffle.monitor.participation import participation_warnings
 
     warn_of_missing()
-    resolved = resolve(source, overrides, None if code is None else Path(code))
+    resolved = resolve(source, overrides, None if code is None else Path(code), Folders(data, out))
     if clock == "real" and (workers or broker != "embedded") and resolved.is_here:
         raise UserError(
             "This Python process defines a class that the experiment uses, and workers in other "
@@ -171,7 +172,7 @@ def one_turn(
     """
     from fluffle.runner import one_turn as turns
 
-    resolved = resolve(source, overrides, None if code is None else Path(code))
+    resolved = resolve(source, overrides, None if code is None else Path(code), Folders(data))
     start = Path(initial) if isinstance(initial, str | Path) else initial
     with _alone(), data_at(None if data is None else Path(data)):
         return turns.one_turn(resolved.experiment, resolved.code, str(client), start)

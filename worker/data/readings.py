@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from pathlib import Path
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -31,6 +32,7 @@ class _Run(BaseModel, frozen=True):
     #: The paths of files are relative to this path, so that the data may be moved.
     root: Path
     earlier: DataDescription
+    inputs: Any = None
 
     @property
     def owner(self) -> str:
@@ -74,7 +76,13 @@ def reading_as(earlier: DataDescription, task: str, root: Path) -> Iterator[None
 
     task: the name of the run's task. root: the folder or file of the task's data.
     """
-    run = _Run(task=task, root=root.resolve(), earlier=earlier.model_copy(update={"parts": {}}))
+    inputs = earlier.of_model.inputs if earlier.of_model else None
+    run = _Run(
+        task=task,
+        root=root.resolve(),
+        earlier=earlier.model_copy(update={"parts": {}}),
+        inputs=inputs,
+    )
     text = json.dumps(run.model_dump(mode="json"))
     with ExitStack() as stack:
         stack.enter_context(restored(_RUN))
@@ -97,6 +105,12 @@ def release_in_use() -> str | None:
     """Returns the earlier release whose rules the present run follows; None for today's rules."""
     run = _present_run()
     return None if run is None else run.earlier.read_as
+
+
+def inputs_before() -> Any:
+    """Returns ``ExampleFacts.inputs`` as the present run has stored it; None for a new run."""
+    run = _present_run()
+    return None if run is None else run.inputs
 
 
 def rules_in_use() -> str:

@@ -41,6 +41,8 @@ def _plain(column: ArrowColumn) -> ArrowColumn:
     if isinstance(kind, pa.BaseExtensionType):
         stored = pa.chunked_array([chunk.storage for chunk in column.chunks], kind.storage_type)
         return _plain(stored)
+    if pa.types.is_float16(kind):  # pyarrow 15 cannot compute with this type, nor cast it
+        return pa.chunked_array([pa.array(column.to_numpy().astype("float32"), from_pandas=True)])
     if pa.types.is_null(kind):
         return column.cast(pa.string())
     if kind == _UUID:

@@ -16,6 +16,7 @@ from typing import Any
 from fluffle.base.errors import describe
 from fluffle.schemas import UserError
 from fluffle.worker.data.declared import labels_in
+from fluffle.worker.language.earlier import is_earlier_run
 from fluffle.worker.language.labels import check_head
 
 _log = logging.getLogger(__name__)
@@ -92,11 +93,14 @@ class Base:
             check_head(self._config(folder) or model.config, classes, are_declared, self.name)
         if classes:
             _name_outputs(model.config, classes)
-        if classes and model.config.pad_token_id is None:  # by it, a decoder finds a text's end
-            model.config.pad_token_id = padding_of(tokenizer)
+            # By this token, a decoder finds a text's end.
+            for config in (model.config, model.config.get_text_config()):
+                config.pad_token_id = padding_of(tokenizer)
         tells = tells and _log.isEnabledFor(logging.INFO)
         found = _sha256_of(model, tokenizer, new) if tells or self.sha256 else None
-        if self.sha256 not in (None, found):
+        if self.sha256 not in (None, found) and self.sha256 != _sha256_of(
+            model, tokenizer, new, as_loaded=True
+        ):
             raise UserError(
                 f"{model.name_or_path or self.name} has other weights or another tokenizer than "
                 f"the task pins: sha256={found!r}, not {self.sha256!r}"
@@ -117,7 +121,7 @@ class Base:
         if self.sha256 or not isinstance(self.model, str):
             return self.sha256
         model, new = self._loaded(folder, classes)
-        return _sha256_of(model, tokenizer, new)
+        return _sha256_of(model, tokenizer, new, as_loaded=is_earlier_run())
 
     def _config(self, folder: Path) -> Any:
         """Returns None for a function, because only its model has a configuration."""
@@ -162,6 +166,7 @@ def padding_of(tokenizer: Any) -> int:
 
 
 def _name_outputs(config: Any, classes: Sequence[str]) -> None:
+    config.problem_type = "single_label_classification"
     config.id2label = dict(enumerate(classes))
     config.label2id = {name: number for number, name in enumerate(classes)}
 
@@ -172,26 +177,46 @@ def _origin_of(model: Any) -> str:
     return str(model.name_or_path)
 
 
+def save_pretrained(model: Any, tokenizer: Any, folder: Path) -> None:
+    """Write a folder for ``from_pretrained``, unless the model has an adapter. Raises: OSError."""
+    from safetensors import SafetensorError
+
+    if hasattr(model, "peft_config"):
+        return
+    try:
+        with _without_reports():
+            model.save_pretrained(folder)
+            tokenizer.save_pretrained(folder)
+    except (SafetensorError, RuntimeError, ValueError) as error:  # as for an invalid configuration
+        _log.warning("Transformers cannot write %s: %s", folder, describe(error, 300))
+
+
 @contextmanager
 def _loading(name: str, folder: Path) -> Iterator[str]:
-    """Yields the folder with this name, or else the name on the hub. A run loads its model several
-    times, so Transformers' reports are off inside this context. Raises: UserError.
-    """
-    from transformers.utils import logging as reports
-
+    """Yields the folder with this name, or else the name on the hub. Raises: UserError."""
     is_local = (folder / name).is_dir()
     if is_local and (folder / name / "adapter_config.json").exists():
         raise UserError(f"{name} is an adapter. Name its base here, and pass it as initial=.")
+    try:
+        with _without_reports():
+            yield str(folder / name) if is_local else name
+    except Exception as error:  # the network and the file formats have their own errors
+        what = "cannot be loaded" if is_local else f"is no folder in {folder}, and the hub fails"
+        raise UserError(f"{name} {what}: {describe(error, 300)}") from error
+
+
+@contextmanager
+def _without_reports() -> Iterator[None]:
+    """A run loads its model several times, and has a display of its own."""
+    from transformers.utils import logging as reports
+
     level = reports.get_verbosity()
     # The switch for the bars would also hide those of downloads. Older releases have no hook.
     hooks = getattr(reports, "set_tqdm_hook", lambda hook: None)
     hook = hooks(lambda bar, args, options: bar(*args, **options | {"disable": True}))
     reports.set_verbosity_error()
     try:
-        yield str(folder / name) if is_local else name
-    except Exception as error:  # the network and the file formats have their own errors
-        what = "cannot be loaded" if is_local else f"is no folder in {folder}, and the hub fails"
-        raise UserError(f"{name} {what}: {describe(error, 300)}") from error
+        yield
     finally:
         reports.set_verbosity(level)
         hooks(hook)
@@ -240,15 +265,24 @@ def _sharing_copy(model: Any) -> Any:
     return copy.deepcopy(model, shared)
 
 
-def _sha256_of(model: Any, tokenizer: Any, new: list[str]) -> str:
-    """Returns one hash of the pretrained weights, the vocabulary and the chat template."""
-    import torch
+def _sha256_of(model: Any, tokenizer: Any, new: list[str], as_loaded: bool = False) -> str:
+    """Returns one hash of the pretrained weights, the vocabulary and the chat template.
 
+    Transformers 5 renames and fuses weights when it loads them, so they count as in the files.
+    as_loaded: they count as in the model, as in the hashes of release 0.4.0.
+    """
+    import torch
+    from transformers import modeling_utils
+
+    weights = {name: one.data for name, one in model.named_parameters() if name not in new}
+    as_in_files = getattr(modeling_utils, "revert_weight_conversion", None)
+    is_changed = hasattr(model, "peft_config") or getattr(model, "is_quantized", False)
+    if as_in_files and not (as_loaded or is_changed):
+        weights = as_in_files(model, weights)
     words = [tokenizer.get_vocab(), tokenizer.chat_template]
     digest = hashlib.sha256(json.dumps(words, sort_keys=True).encode())
-    for name, parameter in sorted(model.named_parameters()):
-        if name not in new:
-            digest.update(parameter.data.flatten().view(torch.uint8).numpy(force=True).data)
+    for _, weight in sorted(weights.items()):
+        digest.update(weight.flatten().view(torch.uint8).numpy(force=True).data)
     return digest.hexdigest()
 
 
@@ -283,5 +317,9 @@ def _linear_layers(model: Any, new: list[str]) -> list[str]:
     from transformers.pytorch_utils import Conv1D
 
     body = {id(one) for one in model.base_model.modules() if isinstance(one, nn.Linear | Conv1D)}
+    for block in model.modules():
+        # Experts and their router are linear layers only before Transformers 5.
+        if isinstance(getattr(block, "experts", None), nn.ModuleList) and not is_earlier_run():
+            body -= {*map(id, block.experts.modules()), id(getattr(block, "gate", None))}
     layers = model.named_modules()
     return [name for name, one in layers if id(one) in body and f"{name}.weight" not in new]

@@ -68,6 +68,11 @@ def columns_in(rows: Rows, others: list[str]) -> Columns:
     if "text" in has:
         label = None if has.get("label") in others else has.get("label")
         ways.append(Columns(text=has["text"], label=label))
+    if not ways and {"chosen", "rejected"} <= has.keys():
+        raise UserError(
+            f"{rows.source} has pairs for preference tuning (DPO), which needs your own step= in "
+            "fl.torch_task. To learn only the chosen answers, pass prompt=… and answer='chosen'."
+        )
     if not ways:
         raise UserError(f"{_listed(rows)}. Name those to learn from, with {_WAYS}.")
     if len(ways) > 1:

@@ -1,4 +1,4 @@
-"""The settings with which a script fine-tunes a language model, unless it names others."""
+"""The settings with which an experiment fine-tunes a language model, unless it names others."""
 
 from __future__ import annotations
 

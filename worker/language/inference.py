@@ -61,7 +61,9 @@ def _answer(model: Any, tokenizer: Any, prompt: Chat | str, options: dict[str, A
     """Returns a text, or a list if the options ask for several."""
     import torch
 
-    ids = torch.tensor([tokens.prompt_ids(tokenizer, prompt)], device=model.device)
+    options = dict(options)
+    variables = options.pop("chat_template_kwargs", {})
+    ids = torch.tensor([tokens.prompt_ids(tokenizer, prompt, **variables)], device=model.device)
     length = ids.shape[1]
     positions = getattr(model.config, "max_position_embeddings", None) or np.inf
     if length >= positions:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.worker.language.earlier import is_earlier_run
 from fluffle.worker.language.tokens import Tokens
 
 #: The target that PyTorch's cross-entropy leaves out.
@@ -33,20 +34,41 @@ def _padded(rows: list[Any], value: int) -> Any:
     return torch.nn.utils.rnn.pad_sequence(tensors, batch_first=True, padding_value=value)
 
 
-def loss_by_token(model: Any, batch: dict[str, Any]) -> Any:
-    """Returns the mean cross-entropy of the tokens that count."""
-    from torch.nn.functional import cross_entropy, pad
+def counted_labels(batch: dict[str, Any]) -> Any:
+    """Returns the number of texts or tokens by which the batch's loss divides."""
+    labels = batch["labels"]
+    return len(labels) if labels.ndim == 1 else (labels[:, 1:] != _IGNORED).sum()
 
-    inputs = {key: value for key, value in batch.items() if key != "labels"}
-    targets = pad(batch["labels"][:, 1:], (0, 1), value=_IGNORED)
+
+def loss_and_logits(model: Any, batch: dict[str, Any]) -> tuple[Any, Any]:
+    """Training follows the model's own loss. An evaluation takes only the cross-entropy, because
+    further terms, such as the balance of a router, depend on the batches and are no perplexity.
+    """
+    from torch.nn.functional import cross_entropy, pad
+    from transformers import MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING
+
+    continues = batch["labels"].ndim > 1
+    inputs = _causal_inputs(model, batch) if continues else dict(batch)
+    # The decoder of a model such as BART does not shift its labels, and would learn to copy.
+    is_half = continues and type(model.config) in MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING
+    if model.training and not (is_half or is_earlier_run()):
+        outputs = model(**inputs)
+        return outputs.loss, outputs.logits
+    labels = inputs.pop("labels")
+    targets = pad(labels[:, 1:], (0, 1), value=_IGNORED) if continues else labels
+    logits = model(**inputs).logits.float()
+    return cross_entropy(logits.flatten(0, -2), targets.flatten()), logits
+
+
+def _causal_inputs(model: Any, batch: dict[str, Any]) -> dict[str, Any]:
+    """The logits need more memory than all else, and those before the first answer are not used."""
+    inputs = batch | {"use_cache": False}
     inner = getattr(model, "get_base_model", lambda: model)()
     if "logits_to_keep" in inspect.signature(inner.forward).parameters:
-        # The logits need more memory than all else, and those of the prompts are not used.
-        places = (targets != _IGNORED).any(0).nonzero()[:, 0]
-        inputs["logits_to_keep"] = places
-        targets = targets[:, places]
-    logits = model(**inputs, use_cache=False).logits
-    return cross_entropy(logits.flatten(0, 1).float(), targets.flatten())
+        first = int((batch["labels"][:, 1:] != _IGNORED).any(0).nonzero()[0])
+        labels = batch["labels"][:, first:].contiguous()
+        inputs |= {"labels": labels, "logits_to_keep": labels.shape[1]}
+    return inputs
 
 
 class Perplexity:
@@ -57,7 +79,7 @@ class Perplexity:
         self._tokens = 0
 
     def update(self, outputs: Any, y: Any) -> None:
-        """Add a batch. outputs: its ``loss_by_token``."""
+        """Add a batch. outputs: its loss."""
         count = int((y[:, 1:] != _IGNORED).sum())
         self._sum += float(outputs) * count
         self._tokens += count

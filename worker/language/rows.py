@@ -11,8 +11,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from fluffle.base.errors import describe, needs
 from fluffle.schemas import UserError
 from fluffle.worker.files.sheets import DELIMITERS, without_sep_line
@@ -63,9 +61,14 @@ def rows_of(data: Any) -> Rows:
             "the data must be a file, a list of dicts, a data frame, or a data set of Hugging Face "
             f"without streaming. They are a {type(data).__name__}."
         )
-    rows = _rows("the data set", _of_columns(data.to_list()))
-    features = data.features.items()
-    rows.classes.update({name: kind.names for name, kind in features if hasattr(kind, "names")})
+    stored = data.to_list()
+    # A transform acts only when the data set is indexed. Other formats change no value.
+    given = [data[row] for row in range(len(data))] if data.format["type"] == "custom" else stored
+    rows = _rows("the data set", _of_columns(given))
+    for name, kind in data.features.items():
+        pairs = zip(stored, rows.cells, strict=True)
+        if hasattr(kind, "names") and all(old[name] == new.get(name) for old, new in pairs):
+            rows.classes[name] = kind.names
     return rows
 
 
@@ -94,7 +97,7 @@ def _of_columns(rows: list[dict[str, Any]]) -> Iterator[Placed]:
 
 def _plain(cell: Any) -> Any:
     """Arrow gives each dict in a column the keys of all others. A data frame has arrays."""
-    if isinstance(cell, np.ndarray):
+    if hasattr(cell, "tolist"):
         cell = cell.tolist()
     if isinstance(cell, dict):
         return {key: _plain(value) for key, value in cell.items() if value is not None}

@@ -9,8 +9,9 @@ import os
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
@@ -24,12 +25,20 @@ from fluffle.schemas.provenance import DataDescription
 from fluffle.worker.data.description import Description, described
 from fluffle.worker.data.earlier import remember
 from fluffle.worker.data.partitions import BY_LABEL
-from fluffle.worker.language.base import Base, padding_of
+from fluffle.worker.engines.model_files import PRETRAINED
+from fluffle.worker.language.base import Base, padding_of, save_pretrained
 from fluffle.worker.language.columns import Columns, columns_in
 from fluffle.worker.language.corpus import GROUP, Reader, Texts
 from fluffle.worker.language.defaults import defaults_for
 from fluffle.worker.language.description import arguments_in, text_of
-from fluffle.worker.language.loss import Perplexity, inputs_of, labels_of, loss_by_token
+from fluffle.worker.language.earlier import EARLIER_INPUTS, INPUTS, is_earlier_run
+from fluffle.worker.language.loss import (
+    Perplexity,
+    counted_labels,
+    inputs_of,
+    labels_of,
+    loss_and_logits,
+)
 from fluffle.worker.language.rows import rows_of
 from fluffle.worker.tasks.torch.data import Part
 from fluffle.worker.tasks.torch.task import TorchTask
@@ -63,7 +72,7 @@ class Material:
         """place: the folder in which relative paths begin, or the file with the data."""
         self.request = request
         self.folder = place.parent if place.is_file() else place
-        self._data = place if place.is_file() else self._at(request.data)
+        self.data = place if place.is_file() else self._at(request.data)
         self._of_sites = of_sites
         if request.columns.names:
             _check_labels(request, request.columns, of_sites)
@@ -109,7 +118,7 @@ class Material:
     @cached_property
     def _read(self) -> tuple[Columns, dict[str, Texts]]:
         request = self.request
-        rows = rows_of(self._data)
+        rows = rows_of(self.data)
         others = [*filter(None, (request.client, request.category))]
         columns = request.columns if request.columns.names else columns_in(rows, others)
         _check_labels(request, columns, self._of_sites)
@@ -131,7 +140,7 @@ class Material:
         return columns, {"dataset": train, "test": test}
 
 
-class LanguageTask(TorchTask, label=GROUP):
+class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels):
     """What ``language_task`` returns."""
 
     request: ClassVar[Request]
@@ -179,16 +188,15 @@ class LanguageTask(TorchTask, label=GROUP):
         return batch | {"labels": labels_of(texts)}
 
     def step(self, model: Any, batch: dict[str, Any]) -> tuple[Any, Any]:
-        from torch.nn.functional import cross_entropy
+        loss, logits = loss_and_logits(model, batch)
+        return loss, logits.float() if self.material.classes else loss
 
-        if self.material.classes:
-            logits = model(batch["input_ids"], batch["attention_mask"]).logits.float()
-            return cross_entropy(logits, batch["labels"]), logits
-        loss = loss_by_token(model, batch)
-        return loss, loss
+    def _fluffle_save(self, model: Any, folder: Path) -> None:
+        save_pretrained(model, self.material.tokenizer, folder / PRETRAINED)
 
     def _fluffle_facts(self, part: str) -> dict[str, Any]:
-        return {"inputs": "text", "range": "", "fingerprint": self.material.fingerprint(part)}
+        inputs = EARLIER_INPUTS if is_earlier_run() else INPUTS
+        return {"inputs": inputs, "range": "", "fingerprint": self.material.fingerprint(part)}
 
     def _fluffle_base(self) -> str | None:
         material = self.material
@@ -333,7 +341,6 @@ def _task_with(own: dict[str, Any]) -> type[TorchTask]:
 
 def _of_script(material: Material) -> dict[str, Any]:
     """A script's data are read at once, because they decide the run's clients and defaults."""
-    train = material.texts("dataset")
     base = material.request.base
     reading = {
         "columns": vars(material.columns),
@@ -341,10 +348,27 @@ def _of_script(material: Material) -> dict[str, Any]:
         "max_length": material.max_length,
     }
     text = text_of(base, material.folder, material.tokenizer, reading)
-    own: dict[str, Any] = {"read": material, GIVEN: text}
-    own["_fluffle_defaults"] = partial(
-        defaults_for, len(train), base.has_adapter, bool(material.request.category)
-    )
+    return {"read": material, GIVEN: text} | _settings_of(material)
+
+
+def settings_at(task: type[LanguageTask], place: Path) -> SimpleNamespace:
+    """Returns the settings that a task in a file would have in a script. Raises: UserError."""
+    file = Material(task.request, place).data
+    changed = file.stat().st_mtime_ns if isinstance(file, Path) and file.exists() else None
+    return _settings_at(task, place, changed)
+
+
+@lru_cache(maxsize=1)  # a sweep asks for each run
+def _settings_at(task: type[LanguageTask], place: Path, changed: int | None) -> SimpleNamespace:
+    return SimpleNamespace(**_settings_of(Material(task.request, place)))
+
+
+def _settings_of(material: Material) -> dict[str, Any]:
+    """Returns the attributes from which ``config/task_defaults.py`` completes an experiment."""
+    train = material.texts("dataset")
+    request = material.request
+    defaults = partial(defaults_for, len(train), request.base.has_adapter, bool(request.category))
+    own: dict[str, Any] = {"_fluffle_defaults": defaults}
     if train.data.owners is not None:
         own |= {"is_natural": True, "clients_of_data": len({*train.data.owners.tolist()})}
     return own
@@ -362,6 +386,11 @@ def _check_installed() -> None:
 
 def _check(request: Request) -> None:
     """Raises: UserError for arguments that cannot be used, whatever the data are."""
+    for name in (*request.columns.names, request.client, request.category):
+        if isinstance(name, list | tuple):
+            raise UserError(
+                f"only prompt= takes several columns. Join {name!r} into one column, and name that."
+            )
     lora = request.base.lora
     if not (lora is None or _is_count(lora, 1) or hasattr(lora, "peft_type")):
         raise UserError(f"lora={lora!r} must be a rank, such as 8, or a LoraConfig of PEFT")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+from datetime import datetime
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +16,9 @@ from fluffle.worker.language.chats import Chat, is_answer
 
 #: This text shows where a template writes a part of a message.
 _MARK = "fluffle0mark"
+#: What a template gets as today, so that all days and sites give the same tokens. Llama 3.2's
+#: template has this date as its default.
+_TODAY = datetime(2024, 7, 26)
 _OTHER_TEMPLATE = "Pass a tokenizer= with another chat_template"
 
 
@@ -92,14 +97,37 @@ def _answered(tokenizer: Any, chat: Chat, tools: Any) -> _Answered:
     thoughts.append(closes and inside.strip().removeprefix("<think>"))
     if any(one and str(one).strip() not in found.text[found.start :] for one in thoughts):
         raise UserError(f"the chat template leaves out an answer's reasoning. {_OTHER_TEMPLATE}.")
+    if not found.text.endswith(str(tokenizer.eos_token)):
+        found = found._replace(text=found.text + _missing_end(tokenizer, chat, tools))
     return found
+
+
+def _around_answer(tokenizer: Any, chat: Chat, tools: Any, *later: Any) -> tuple[str, str]:
+    """Returns what the template writes before and after a plain answer in the last one's place."""
+    marked = [*chat[:-1], {"role": "assistant", "content": _MARK}, *later]
+    head, _, tail = _rendered(tokenizer, marked, tools).rstrip().rpartition(_MARK)
+    return head, tail
+
+
+def _missing_end(tokenizer: Any, chat: Chat, tools: Any) -> str:
+    """If a template writes nothing after an answer, the model must still learn to stop: with the
+    special token of the next role, as in GLM, or else with the end token.
+    """
+    if _around_answer(tokenizer, chat, tools)[1]:
+        return ""
+    role = "tool" if "tool_calls" in chat[-1] else "user"
+    _, tail = _around_answer(tokenizer, chat, tools, {"role": role, "content": "a"})
+    markers = [one for one in tokenizer.get_added_vocab() if one.strip() and tail.startswith(one)]
+    return str(max(markers, key=len) if markers else tokenizer.decode(_end_of(tokenizer)))
 
 
 def _opened(tokenizer: Any, chat: Chat, tools: Any, question: str, text: str) -> _Answered:
     """Some templates open the answer when they ask, as with "<think>". Raises: UserError."""
-    marked = _rendered(tokenizer, [*chat[:-1], {"role": "assistant", "content": _MARK}], tools)
-    head, _, tail = marked.rstrip().rpartition(_MARK)
+    head, tail = _around_answer(tokenizer, chat, tools)
     if not (head and question.startswith(head) and text.startswith(head)):
+        direct = _rendered(tokenizer, chat[:-1], tools, asks=True, enable_thinking=False)
+        if text.startswith(direct):
+            return _Answered(text, len(direct), "reasoning")
         raise UserError(
             "with an answer, the chat template writes another beginning than without it, so the "
             f"answer cannot be found. {_OTHER_TEMPLATE}."
@@ -141,13 +169,13 @@ def _check_written(tokenizer: Any, chat: Chat, tools: Any, first: int) -> None:
         )
 
 
-def prompt_ids(tokenizer: Any, prompt: Chat | str) -> list[int]:
+def prompt_ids(tokenizer: Any, prompt: Chat | str, **variables: Any) -> list[int]:
     """Returns the tokens after which the model answers a chat, or continues a text."""
     if isinstance(prompt, str):
         return _open_ended(tokenizer, prompt)
     if not tokenizer.chat_template:
         return _open_ended(tokenizer, "".join(f"{one['content']}\n" for one in prompt))
-    text = _rendered(tokenizer, prompt, None, asks=True)
+    text = _rendered(tokenizer, prompt, None, asks=True, **variables)
     return [*tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]]
 
 
@@ -173,10 +201,15 @@ def _open_ended(tokenizer: Any, text: str) -> list[int]:
     return ids[:-1] if ids[-1:] == [tokenizer.eos_token_id] else ids
 
 
-def _rendered(tokenizer: Any, chat: Chat, tools: Any, asks: bool = False) -> str:
+def _rendered(tokenizer: Any, chat: Chat, tools: Any, asks: bool = False, **variables: Any) -> str:
     try:
         text = tokenizer.apply_chat_template(
-            chat, tools=tools, tokenize=False, add_generation_prompt=asks
+            chat,
+            tools=tools,
+            tokenize=False,
+            add_generation_prompt=asks,
+            chat_template=_with_fixed_date(tokenizer.get_chat_template(tools=tools)),
+            **variables,
         )
     except Exception as error:  # a template can raise any error
         raise UserError(
@@ -184,6 +217,16 @@ def _rendered(tokenizer: Any, chat: Chat, tools: Any, asks: bool = False) -> str
             "pass a tokenizer= with another chat_template."
         ) from error
     return str(text)
+
+
+@lru_cache(maxsize=4)
+def _with_fixed_date(template: str) -> str:
+    """A template's variables must be data, so a macro takes the place of ``strftime_now``."""
+    dates = {f"%{code}": _TODAY.strftime(f"%{code}") for code in "aAbBcdDeFHIjmMpSTxXyYzZ"}
+    dates |= {"%-d": str(_TODAY.day), "%-m": str(_TODAY.month)}
+    filters = "".join(f" | replace({code!r}, {text!r})" for code, text in dates.items())
+    macro = "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}\n"
+    return macro + template if "strftime_now" in template else template
 
 
 def _marked(tokenizer: Any, text: str, spans: list[tuple[int, int]]) -> Tokens:

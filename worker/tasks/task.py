@@ -283,6 +283,10 @@ class Task(ABC):
         """Returns the hash of the pretrained model, if it is known."""
         return None
 
+    def _fluffle_save(self, model: Any, folder: Path) -> None:
+        """Add the last model to this folder in the form of the task's library, if it has one."""
+        return
+
     def _returned(self, part: str) -> Any:
         """Calls a method such as ``dataset``. Returns its examples as arrays or batches."""
         return getattr(self, part)()

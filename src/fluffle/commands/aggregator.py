@@ -62,6 +62,7 @@ def aggregator(
     from fluffle.commands.summary import STOPPED, exit_as, print_json
     from fluffle.config.device_files import check_travels
     from fluffle.config.lookup import load_source
+    from fluffle.config.task_defaults import warn_of_unset_keys
     from fluffle.helper.service import check_helper_key
     from fluffle.monitor.metrics import AggregatorMetrics
     from fluffle.monitor.tracking import tracked, trackers
@@ -72,6 +73,7 @@ def aggregator(
     from fluffle.worker.tasks.registry import check_name
 
     experiment, code = load_source(file, settings or [], os.environ)
+    warn_of_unset_keys(experiment, code)
     run = RunContext(experiment, out, code=code, accept_changes=accept_changes)
     # Fail now if the strategy cannot be loaded.
     make_strategy(experiment, code, is_earlier=last_stage(out).data.read_as is not None)

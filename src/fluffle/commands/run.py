@@ -62,6 +62,7 @@ def run(
     """
     from fluffle.aggregator.run_context import RunContext
     from fluffle.config.lookup import load_source
+    from fluffle.config.task_defaults import Folders
     from fluffle.monitor.display import Display, print_summary
     from fluffle.monitor.tracking import trackers
     from fluffle.plugins.user_code import forget_changed
@@ -71,7 +72,7 @@ def run(
     from fluffle.worker.tasks.registry import data_at
 
     forget_changed()
-    experiment, code = load_source(file, settings or [], os.environ)
+    experiment, code = load_source(file, settings or [], os.environ, Folders(data, out))
     if one_turn is not None:
         _refuse_options_of_runs(context)
         with data_at(data):

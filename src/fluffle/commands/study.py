@@ -38,10 +38,12 @@ def propose(
     """
     from fluffle.broker.admin.post_office import send_to_sites
     from fluffle.config.lookup import load_source
+    from fluffle.config.task_defaults import warn_of_unset_keys
     from fluffle.schemas.studies import Proposal
     from fluffle.sites.proposals import packages_to_name, study_of
 
     experiment, code = load_source(file, settings or [], os.environ)
+    warn_of_unset_keys(experiment, code)
     study = study_of(experiment, code, purpose)
     sites = tuple(experiment.residents)
     trainings = trainings or 2 * experiment.experiment.versions  # a site may repeat a version

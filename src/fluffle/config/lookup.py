@@ -15,6 +15,7 @@ from typing import Any
 from fluffle.base.errors import nearest
 from fluffle.base.toml_file import read_toml
 from fluffle.config.experiment_file import changed, experiment_of, read_document
+from fluffle.config.task_defaults import Folders, add_task_defaults
 from fluffle.plugins.user_code import is_custom, with_folder
 from fluffle.schemas import Experiment, UserError
 
@@ -32,12 +33,18 @@ def shipped() -> dict[str, Path]:
 
 
 def load_source(
-    given: Path, settings: Iterable[str], environment: Mapping[str, str]
+    given: Path,
+    settings: Iterable[str],
+    environment: Mapping[str, str],
+    folders: Folders | None = None,
 ) -> tuple[Experiment, Path]:
     """Read the experiment that a command names, as in ``read_source``. Returns the experiment, and
     the folder of its Python files. Raises: UserError.
     """
     document, code = changed_source(given, settings, environment)
+    if folders is not None:
+        keys = {setting.partition("=")[0].strip() for setting in settings}
+        add_task_defaults(document, keys, code, folders)
     return experiment_of(document, code if given.is_file() else Path(), str(given)), code
 
 

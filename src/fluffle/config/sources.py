@@ -8,7 +8,6 @@ algorithm, partition or client step that this process defines, for example in a 
 from __future__ import annotations
 
 import copy
-import logging
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -19,12 +18,11 @@ from typing import Any
 from fluffle.base.logs import as_python_warnings
 from fluffle.config.experiment_file import experiment_of, full_name, table_with
 from fluffle.config.lookup import read_source
-from fluffle.plugins import user_code
+from fluffle.config.task_defaults import Folders, add_task_defaults
 from fluffle.plugins.user_code import HERE, give, with_folder
 from fluffle.schemas import Experiment, UserError
 
 Source = str | Path | Mapping[str, Any] | Experiment
-_log = logging.getLogger(__name__)
 #: If a table gets a single value, the value sets this key: task="mnist-mlp" sets task.name.
 _MEANT = {"task": "name", "partition": "kind"}
 
@@ -79,7 +77,10 @@ def _no_source(given: object) -> str:
 
 
 def resolve(
-    source: Source, overrides: Mapping[str, Any] | None = None, code: Path | None = None
+    source: Source,
+    overrides: Mapping[str, Any] | None = None,
+    code: Path | None = None,
+    folders: Folders | None = None,
 ) -> ExperimentSource:
     """Read a source and apply these settings; returns the experiment.
 
@@ -90,6 +91,7 @@ def resolve(
     folder, as in ``tasks/mine.py:Mine``, then this folder; otherwise the experiment file's folder.
     For a built-in experiment, the default is the script's folder. For a dict, the default is the
     current folder.
+    folders: as in ``add_task_defaults``.
     Raises: UserError, which names the key.
     """
     document, folder = document_of(source)
@@ -103,8 +105,7 @@ def resolve(
     code = code or folder
     files = code if isinstance(source, Mapping) else folder
     with as_python_warnings():
-        _deal_by_owner(document)
-        _add_defaults(document, given)
+        add_task_defaults(document, given, code, folders)
         return ExperimentSource(experiment_of(document, files, where), code)
 
 
@@ -117,50 +118,6 @@ def _from_its_folder(document: dict[str, Any]) -> Path | None:
         return None
     document["task"]["name"], folder = of_task
     return folder
-
-
-def _deal_by_owner(document: dict[str, Any]) -> None:
-    """If the examples of ``keras_task`` have owners, make each owner a client of the run, unless
-    the document sets the number of clients or another partition.
-    """
-    task = document.get("task")
-    partition = document.get("partition") or {}
-    if not isinstance(task, dict) or not isinstance(partition, dict):
-        return
-    made = _given_task(document)
-    is_natural = getattr(made, "is_natural", None)
-    kind = partition.get("kind", "natural" if is_natural else None)
-    if kind != "natural" and is_natural is False:
-        _log.warning("owners= has no effect without partition='natural'")
-    if "clients" in task:
-        if is_natural and "kind" not in partition:
-            _log.warning(
-                "task.clients is set, so the examples are divided among that many clients. To keep "
-                "the clients that your data define, set partition='natural'"
-            )
-        return
-    if kind == "natural" and (clients := getattr(made, "clients_of_data", None)):
-        task["clients"] = clients
-        document["partition"] = {**partition, "kind": kind}
-
-
-def _add_defaults(document: dict[str, Any], given: Mapping[str, Any]) -> None:
-    """Add the defaults of ``language_task``, except for keys that the user has set or removed."""
-    defaults = getattr(_given_task(document), "_fluffle_defaults", None)
-    tables = (table for name, table in document.items() if name != "update")
-    if defaults is None or not all(isinstance(table, dict) for table in tables):
-        return
-    for key, value in defaults(document).items():
-        table, _, last = key.partition(".")
-        if key not in given and last not in given:
-            document.setdefault(table, {}).setdefault(last, value)
-
-
-def _given_task(document: Mapping[str, Any]) -> type | None:
-    """Returns the task if it was passed as a class."""
-    task = document.get("task")
-    name = str(task.get("name")) if isinstance(task, dict) else ""
-    return user_code.registered(name, "task") if name.startswith(f"{HERE}:") else None
 
 
 def _lay(document: dict[str, Any], key: str, value: Any) -> None:

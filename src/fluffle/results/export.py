@@ -205,7 +205,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
             best = None if ledger.best() is None else read_weights(ledger, "best")
         task = load_task(plan)
         engine = engine_for(plan)
-        write = partial(_write_version, engine, plan)
+        write = partial(_write_version, engine, task, plan)
         last_file = folder / f"model{engine.suffix}"
         best_file = folder / f"best{engine.suffix}"
         is_whole = not saves_trained(plan, task)
@@ -307,10 +307,12 @@ def _write_encoding(model: Path, encoding: Encoding | None) -> None:
         model.with_suffix(ENCODING_SUFFIX).write_text(encoding.as_json(), encoding="utf-8")
 
 
-def _write_version(engine: Engine, plan: Plan, path: Path, weights: Weights) -> None:
+def _write_version(engine: Engine, task: Task, plan: Plan, path: Path, weights: Weights) -> None:
     """Write a model's file with the task that this process has trained."""
     model = engine.model_for_folder(plan, weights.tensors)
     engine.save(model, plan, path)
+    if weights.version == weights.last:
+        task._fluffle_save(model, path.parent)
     if not engine.uses_keras:
         model = None  # the engine's trainer builds its own, and two may not fit into memory
     if weights.version == weights.last:

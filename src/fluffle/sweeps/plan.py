@@ -23,6 +23,7 @@ from fluffle.base.durable import replace_file
 from fluffle.base.names import short_hash
 from fluffle.config.experiment_file import full_name
 from fluffle.config.sources import ExperimentSource, Source, _plain, document_of, resolve
+from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import is_custom
 from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
@@ -89,6 +90,7 @@ def make_plan(
     clock: str,
     code: Path | None,
     halving: Halving | None = None,
+    folders: Folders | None = None,
 ) -> SweepPlan:
     """Plan a sweep.
 
@@ -109,7 +111,7 @@ def make_plan(
             "all seeds. Remove this key from the grid, and set the number of seeds with --seeds 3 "
             "(in Python: seeds=3 or seeds=[1, 2, 3])."
         )
-    first = resolve(source, overrides, code).experiment.experiment.seed
+    first = resolve(source, overrides, code, folders).experiment.experiment.seed
     numbers = range(first, first + seeds) if isinstance(seeds, int) else list(seeds)
     count = len(combinations) * (seeds if isinstance(seeds, int) else len(numbers))
     if count > MAX_RUNS:
@@ -121,10 +123,10 @@ def make_plan(
 
     def make(settings: Settings, seed: int, name: str) -> Cell:
         given = {**overrides, **settings, "experiment.seed": seed}
-        resolved = resolve(source, given, code)
+        resolved = resolve(source, given, code, folders)
         task = resolved.experiment.task
         if halving is not None and task.clients and task.validation is None:
-            resolved = resolve(source, {**given, "task.validation": VALIDATION}, code)
+            resolved = resolve(source, {**given, "task.validation": VALIDATION}, code, folders)
         return Cell(_folder_of(settings, seed, name), settings, seed, resolved, name)
 
     cells = [make(settings, seed, name) for seed in numbers for name, settings in combinations]

@@ -14,6 +14,7 @@ from fluffle.base import logs
 from fluffle.base.durations import seconds_of
 from fluffle.base.errors import OneLine
 from fluffle.config.sources import Source, resolve
+from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
 from fluffle.results.frames import frame, warn_of_missing
 from fluffle.results.paper_tables import NAME, TRAINED_AS
@@ -274,7 +275,9 @@ def sweep(
     with logs.once_each(experiment_log):
         settings = _drawn(source, grid, random, overrides)
         code = None if code is None else Path(code)
-        plan = make_plan(source, settings, seeds, overrides, clock, code=code, halving=halving)
+        plan = make_plan(
+            source, settings, seeds, overrides, clock, code, halving, Folders(data, out)
+        )
     if is_away and plan.is_here:
         raise UserError(
             "This Python process defines a class that the experiment uses, and the sweep's other "

@@ -136,6 +136,8 @@ def test_one_line_says_what_was_cut_and_left_out(tiny: Path) -> None:
         ([*ROWS, {"prompt": "a", "answer": "b"}], {"client": "user"}, "row 3: user is empty"),
         ([{"messages": ["a"]}], {}, "row 1: messages must be a list"),
         ([{"text": CHAT}], {}, "write messages='text'"),
+        (ROWS, {"text": ["prompt", "answer"], "label": "user"}, "'answer'] into one column"),
+        ([{"prompt": "q", "chosen": "a", "rejected": "b"}], {}, "(DPO), which needs your own step"),
         ("absent.jsonl", {}, "there is no file"),
     ],
 )
@@ -251,3 +253,39 @@ def test_a_template_may_open_the_answer_when_it_asks(tiny: Path) -> None:
 def test_no_part_of_a_chat_is_dropped(tiny: Path, row: dict[str, Any], said: str) -> None:
     with pytest.raises(fl.UserError, match=said):
         read(tiny, [row], tokenizer=with_template(tiny, THINKS))
+
+
+def test_the_transform_of_a_data_set_applies(tiny: Path) -> None:
+    import datasets
+
+    rows = [{"text": "call 555", "label": "a"}, {"text": "hi", "label": "b"}]
+    data = datasets.Dataset.from_list(rows).class_encode_column("label")
+    masked = data.with_transform(
+        lambda batch: batch | {"text": [text.replace("5", "#") for text in batch["text"]]}
+    )
+    found, texts = read(tiny, masked)
+    assert (found[0][0], texts.data.classes) == ("call ###", ("a", "b"))
+    assert read(tiny, data.with_format("pandas"))[0][0][0] == "call 555"
+
+
+def test_a_template_gets_the_same_date_on_every_day(tiny: Path) -> None:
+    dated = with_template(tiny, "{{ strftime_now('%Y-%m-%d') }}" + WITH_TOOLS)
+    assert read(tiny, ROWS, tokenizer=dated)[0][0][0].startswith("2024-07-26<user>")
+
+
+@pytest.mark.parametrize("end", ["<user>", "<end>"])
+def test_an_answer_ends_although_the_template_writes_no_end(tiny: Path, end: str) -> None:
+    tokenizer = with_template(tiny, WITH_TOOLS.replace("<end>", ""))
+    tokenizer.add_tokens([end], special_tokens=True)
+    found, _ = read(tiny, [{"messages": CHAT}], tokenizer=tokenizer)
+    assert "".join(counted for _, counted in found) == f"one{end}two{end}"
+
+
+def test_an_answer_without_reasoning_follows_the_question_without_thinking(tiny: Path) -> None:
+    template = (
+        "{% for m in messages %}{{ '<t></t>' if m.role == 'assistant' }}{{ m.content }}<end>"
+        "{% endfor %}{% if add_generation_prompt %}"
+        "<t>{{ '</t>' if enable_thinking is false else ' ' }}{% endif %}"
+    )
+    found, _ = read(tiny, [{"messages": [ASKED, SAID]}], tokenizer=with_template(tiny, template))
+    assert found == [("q<end><t></t>a<end>", "a<end>")]

@@ -82,6 +82,10 @@ def test_a_loaded_run_answers_without_its_script_and_its_data(tiny: Path, tmp_pa
     assert run.generate([{"role": "user", "content": "a?"}], max_new_tokens=2) == "ye"
     with pytest.raises(fl.UserError, match=r"Use run\.generate"):
         run.predict(["a?"])
+    # And so does Transformers alone
+    pipeline = transformers.pipeline("text-generation", str(run.folder / "model"))
+    [said] = pipeline([{"role": "user", "content": "a?"}], do_sample=False, max_new_tokens=9)
+    assert said["generated_text"][-1]["content"] == "yes"
 
 
 def test_texts_with_labels_give_a_classifier(tiny: Path, tmp_path: Path) -> None:
@@ -129,6 +133,21 @@ def test_the_users_settings_win_over_the_defaults(tiny: Path) -> None:
     own = resolve({"training": {"batch_size": 2}}, {"task": task, "epochs": 2}).experiment.training
     assert (own.steps, own.batch_size) == (None, 2)
     assert resolve({}, {"task": task, "steps": None}).experiment.training.steps is None
+
+
+def test_a_task_in_a_file_has_the_defaults_of_a_script(tiny: Path, tmp_path: Path) -> None:
+    from fluffle.config.lookup import load_source
+    from fluffle.config.sources import resolve
+    from fluffle.config.task_defaults import Folders
+
+    code = f"import fluffle as fl\nT = fl.language_task({str(tiny)!r}, 'a.json', client='user')"
+    (tmp_path / "mine.py").write_text(code)
+    for rows in (ROWS, ROWS[:16]):
+        (tmp_path / "b.json").write_text(json.dumps(rows))
+        of_file, _ = load_source(tmp_path / "mine.py:T", [], {}, Folders(tmp_path / "b.json"))
+        of_script = resolve({}, {"task": fl.language_task(tiny, rows, client="user")}).experiment
+        name = {"task": {"name"}}
+        assert of_file.model_dump(exclude=name) == of_script.model_dump(exclude=name)
 
 
 def test_a_task_that_does_not_fit_is_refused_before_the_run(tiny: Path) -> None:

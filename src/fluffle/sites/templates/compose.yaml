@@ -14,6 +14,8 @@ services:
     init: true
     restart: unless-stopped
     stop_grace_period: 1h # a site finishes its training before it stops
+    environment:
+      HF_HOME: /site/huggingface # a model of the hub is downloaded once, and to the disk
     volumes:
       - .:/site # settings, password, policy and audit log
       - type: bind

@@ -1,0 +1,18 @@
+"""Recognises a run that release 0.4.0 has begun.
+
+Such a run keeps its loss without the model's further terms, its adapters in the experts, and its
+hash of the base. Its experiment file gets no defaults from the task.
+"""
+
+from __future__ import annotations
+
+from fluffle.worker.data.readings import inputs_before
+
+#: What a run's description calls a language task's inputs, now and in release 0.4.0.
+INPUTS = "tokens"
+EARLIER_INPUTS = "text"
+
+
+def is_earlier_run() -> bool:
+    """Returns whether release 0.4.0 has begun the present run."""
+    return bool(inputs_before() == EARLIER_INPUTS)
