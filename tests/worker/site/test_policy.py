@@ -38,6 +38,7 @@ from fluffle.worker.site import audit
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import DAY_S, HOUR_S, Gate
 from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.site.reports import reporting
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 STEPS = [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 2.0}]
@@ -122,6 +123,18 @@ class Site:
 
     def arrived(self) -> int:
         return len(self.taken())
+
+
+def test_the_reports_of_one_training_have_one_line_in_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for pause in ("LONG_S", "OFTEN_S"):
+        monkeypatch.setattr(f"fluffle.worker.site.reports.{pause}", 0.001)
+    site = Site(tmp_path)
+    with reporting(site.gate, RUN, "lab"):
+        events = [site.leader.receive(20.0).envelope.message() for _ in range(3)]
+    assert {(event.kind, event.client) for event in events} == {("training", "lab")}
+    assert [entry["what"] for entry in audit.read(site.path)] == ["begin", "event"]
 
 
 def test_what_nothing_is_said_about_passes_and_all_of_it_is_in_the_log(tmp_path: Path) -> None:
