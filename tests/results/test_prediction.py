@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shutil
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fluffle as fl
+from fluffle.plugins import user_code
 from fluffle.results.export import export
 from fluffle.results.model import Places
 from fluffle.results.prediction import predictions
+from fluffle.results.variants import doubt_about_tests
 from fluffle.schemas import Plan
 from fluffle.worker.tasks.registry import load_task
 from tests.worker.files.test_encoding import ALL, INPUTS, by_pandas, patients
@@ -60,6 +66,12 @@ def linear_run(folder: Path, arguments: dict[str, Any], code: str = TASK) -> fl.
     patients().to_csv(folder / "t.csv", index=False)
     (folder / "linear.py").write_text(code.replace("ARGUMENTS", repr(arguments)))
     return simulate(folder, "linear.py:Linear", code=folder)
+
+
+def next_day(run: fl.Run, **given: Any) -> fl.Run:
+    """Opens a copy of the run, after the script's task is gone."""
+    user_code._here.pop(run.experiment.task.name, None)
+    return fl.load(shutil.copytree(run.folder, f"{run.folder}-copy", dirs_exist_ok=True), **given)
 
 
 def parts() -> tuple[fl.ClientData, fl.ClientData]:
@@ -113,8 +125,17 @@ def test_keras_predicts_and_test_examples_need_the_same_encoding(tmp_path: Path)
     raw = (NEW, train.y)
     with pytest.raises(fl.UserError, match=r"read_frame.*categories=\['sex'\]"):
         simulate(tmp_path / "raw", fl.keras_task(model, raw, raw))
-    run = simulate(tmp_path, fl.keras_task(model, train, test))
-    np.testing.assert_allclose(fl.load(run.folder).predict(NEW), run.model(EXPECTED), atol=1e-5)
+
+    def own_loss(y: Any, outputs: Any) -> Any:
+        return keras.losses.sparse_categorical_crossentropy(y, outputs)
+
+    model.compile(loss=own_loss, metrics=["recall"])
+    run = simulate(tmp_path, fl.keras_task(model, train, test), positive=0)
+    recall = np.mean(np.argmax(run.model(test.x[test.y == 0]), 1) == 0)
+    assert run.summary["metrics"]["recall"] == pytest.approx(recall)
+    expected = run.model(EXPECTED)
+    for given in (None, model):
+        np.testing.assert_allclose(next_day(run, model=given).predict(NEW), expected, atol=1e-5)
 
 
 def test_pytorch_predicts_after_preprocess(tmp_path: Path) -> None:
@@ -126,6 +147,72 @@ def test_pytorch_predicts_after_preprocess(tmp_path: Path) -> None:
     run = simulate(tmp_path, task, partition="natural")
     expected = run.model(torch.from_numpy(EXPECTED * 2)).detach()
     np.testing.assert_allclose(run.predict(NEW), expected, atol=1e-4)
+    with pytest.raises(fl.UserError, match="preprocess=function"):
+        next_day(run).predict(NEW)
+    later = next_day(run, preprocess=lambda x: x * 2)
+    np.testing.assert_allclose(later.predict(NEW), expected, atol=1e-4)
+
+
+def test_a_scripts_module_is_passed_and_personal_weights_need_a_client(
+    tmp_path: Path, said: list[str]
+) -> None:
+    torch = pytest.importorskip("torch")
+    model = type("Net", (torch.nn.Linear,), {})(len(INPUTS), 2)
+    for metrics in (["accuracy"], ["accuracy", "auc"]):
+        run = simulate(tmp_path, fl.torch_task(model, *parts(), metrics=metrics), keep=["bias"])
+    assert any("has no auc" in line for line in said)
+    expected = run.predict(NEW, client=0)
+    with pytest.raises(fl.UserError, match="client="):
+        run.predict(NEW)
+    with pytest.raises(fl.UserError, match=r"model=Net\(\)"):
+        next_day(run).predict(NEW, client=0)
+    np.testing.assert_array_equal(next_day(run, model=model).predict(NEW, client=0), expected)
+
+
+def test_a_second_run_is_told_of_other_columns_and_test_examples(
+    tmp_path: Path, said: list[str]
+) -> None:
+    code = TASK + "\n    def test(self):\n        return self.data.examples\n"
+    first = linear_run(tmp_path, {"features": ["weight", "pain"]}, code)
+    (tmp_path / "other.py").write_text(code.replace("**ARGUMENTS", "features=['pain', 'weight']"))
+    initial = first.folder / "model.npz"
+    second = simulate(tmp_path / "b", "other.py:Linear", code=tmp_path, initial=initial)
+    assert any("order pain, weight, but model.npz has weight, pain" in line for line in said)
+    runs = {run.folder: run.experiment for run in (first, second)}
+    assert "different test examples" in str(doubt_about_tests(runs))
+    with pytest.warns(UserWarning, match="times larger.*1 empty row"):
+        outputs = first.predict(NEW.assign(weight=NEW.weight * 1000).reindex([-1, *NEW.index]))
+    assert np.flatnonzero(np.isnan(outputs)).tolist() == [0]
+
+
+def test_the_manual_applies_an_encoding_with_pandas_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page = (Path(__file__).parents[2] / "docs/data.md").read_text()
+    monkeypatch.chdir(tmp_path)
+    Path("model.encoding.json").write_text(parts()[0].encoding.as_json())
+    NEW.to_csv("new.csv", index=False)
+    names: dict[str, Any] = {"pd": pd, "json": json, "Path": Path}
+    exec(re.findall(r"pandas alone.*?```python(.*?)```", page, re.S)[0], names)
+    np.testing.assert_allclose(names["x"], EXPECTED, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        "9.250;süd\n".encode("cp1252"),
+        "9.250;süd;1\n;;\n",
+        "n,ort\n9250.000,süd\n",
+        "n;ort\n9250.0;süd\n",
+    ],
+)
+def test_new_rows_are_plain_or_in_the_training_format(new: Any, tmp_path: Path) -> None:
+    file = tmp_path / "t.csv"
+    file.write_bytes("4.100;süd;0\n5.000;ost;1\n".encode("cp1252"))
+    form = {"decimal": ",", "encoding": "cp1252", "names": ["n", "ort", "y"]}
+    train = fl.read_csv(file, target="y", categories=["ort"], **form)
+    file.write_bytes(new.encode() if isinstance(new, str) else new)
+    assert fl.read_inputs(file, like=train).tolist() == [[9250, 0, 1]]
 
 
 @pytest.mark.parametrize("method", ["test", "held_out"])

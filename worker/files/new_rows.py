@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -101,12 +102,12 @@ def _of_text_or_workbook(
 
 
 def _formats(usual: TableFormat) -> Iterator[Format]:
+    """The encoding comes last, because a code page would also read UTF-8, but wrongly."""
     yield _PLAIN
-    form = Format(usual.delimiter, usual.encoding, usual.sheet, usual.names)
-    if any(form):
-        yield form
-    if usual.names:
-        yield form._replace(names=[name for name in usual.names if name not in usual.targets])
+    without_targets = usual.names and [name for name in usual.names if name not in usual.targets]
+    for encoding, names in product((None, usual.encoding), (usual.names, without_targets)):
+        if any(form := Format(usual.delimiter, encoding, usual.sheet, names)):
+            yield form
 
 
 def _only(features: Sequence[str], decimal: str | None) -> ColumnRequest:
