@@ -21,6 +21,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Literal
 
+from fluffle.aggregator.best_version import publish_best
 from fluffle.aggregator.coordinator.admission import check_initial
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import (
@@ -70,6 +71,7 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas import progress as transfer
+from fluffle.schemas.best_version import BEST_FOLLOWS
 from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.messages import MAX_STALENESS, FromWorker
 from fluffle.schemas.run_status import TRAINED_ON
@@ -136,6 +138,8 @@ class Leader:
         self._ask_again_at = 0.0
         #: The model whose parts were sent early, before the ledger had stored its version.
         self._ahead: Envelope | None = None
+        #: The newest message that has brought sites the last version.
+        self._last: Envelope | None = None
         #: According to the current message: how many bytes of models its sender has received.
         self._fetched_bytes = 0
         #: Turns up to this number were issued before this aggregator started. The aggregator issues
@@ -420,6 +424,9 @@ class Leader:
                     with self._traces.issuing(assignments) as envelopes:
                         self._assign(envelopes, expires_s)
             case Finish(status, detail, unused, unfinished):
+                if self._last is not None:
+                    ledger.check_lead()
+                    publish_best(ledger, self._last, self._port.publish_model)
                 ledger.finish(status, detail, unused, self._intake.unacked, elapsed_s, unfinished)
                 self._intake.ack()
                 self.outcome = status
@@ -502,7 +509,10 @@ class Leader:
             newest = self.coordinator.admission.residents
             answered = {site for site in sites if newest.get(site) == model.version}
             told |= answered_header(sites, answered)
+            if model.final and self._ledger.best() is not None:
+                told[BEST_FOLLOWS] = 1
             envelope = replace(envelope, headers={**envelope.headers, **told})
+            self._last = envelope if model.final else None
         if model.asks_for_weights:
             _log.info(
                 "waiting for an evaluator to make the weights of version 0. Without an evaluator, "

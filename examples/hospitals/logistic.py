@@ -13,24 +13,20 @@ class Logistic(ArrayTask):
     classes = CLASSES
 
     @cached_property
-    def patients(self):
-        return read_patients(self.data_dir / "train.csv", self.target).examples
-
-    @cached_property
-    def held_out(self):
-        return read_patients(self.data_dir / "held-out.csv", self.target).examples
+    def parts(self):  # a patient stays on one side, whichever rows are added or deleted
+        return read_patients(self.data_dir / "patients.csv", self.target).split(test=0.4)
 
     def dataset(self):
-        return self.patients
+        return self.parts[0].examples
 
     def test(self):
-        return self.held_out
+        return self.parts[1].examples
 
     def weights(self):
         return {"w": np.zeros(INPUTS, np.float32), "b": np.zeros(1, np.float32)}
 
     def train(self, weights, client, rng, state):
-        x, y = self.patients
+        x, y = self.dataset()
         for _ in range(self.training.epochs):
             errors = risks(log_odds(weights, x)) - y
             weights["w"] -= self.training.learning_rate * x.T @ errors / len(y)
@@ -41,11 +37,11 @@ class Logistic(ArrayTask):
         return risks(log_odds(weights, x))
 
     def test_scores(self, weights):  # for the AUC of all hospitals' patients
-        return log_odds(weights, self.held_out.x)
+        return log_odds(weights, self.test().x)
 
     def evaluate(self, weights, test_indices=slice(None)):  # the indices give the report's interval
         scores = self.test_scores(weights)[test_indices]
-        y = self.held_out.y[test_indices]
+        y = self.test().y[test_indices]
         return {"loss": loss(scores, y), "auc": auc(scores, y)}
 
 

@@ -11,13 +11,12 @@ from pathlib import Path
 import numpy as np
 
 UMOL_PER_MG = 88.4
-HELD_OUT = 600
 #: For each folder: the seed of its patients, their number, and the factor of its creatinine.
 EXPORTS = {
-    "north": (1, 900, 1),
-    "south": (2, 600, 1),
-    "west": (3, 80, UMOL_PER_MG),
-    "west-corrected": (3, 80, 1),
+    "north": (1, 1500, 1),
+    "south": (2, 1000, 1),
+    "west": (3, 300, UMOL_PER_MG),
+    "west-corrected": (3, 300, 1),
 }
 
 
@@ -33,6 +32,7 @@ def patients(rng, count, factor):
     age, creatinine, bmi, glucose = rng.normal(size=(4, count))
     smoker = rng.choice(["never", "former", "current"], count, p=[0.5, 0.3, 0.2])
     return {
+        "patient": np.arange(count) + 1000,
         "age": np.round(65 + 12 * age).astype(int),
         "sex": rng.choice(["f", "m"], count),
         "smoker": smoker,
@@ -47,8 +47,6 @@ def patients(rng, count, factor):
 for name, (seed, count, factor) in EXPORTS.items():
     folder = Path(sys.argv[1], name)
     folder.mkdir(parents=True, exist_ok=True)
-    rng = np.random.default_rng(seed)
-    for file, rows in (("train.csv", count), ("held-out.csv", HELD_OUT)):
-        table = patients(rng, rows, factor)
-        with (folder / file).open("w", newline="") as out:
-            csv.writer(out).writerows([table, *zip(*table.values())])
+    table = patients(np.random.default_rng(seed), count, factor)
+    with (folder / "patients.csv").open("w", newline="") as out:
+        csv.writer(out).writerows([table, *zip(*table.values())])

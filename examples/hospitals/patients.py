@@ -11,6 +11,7 @@ def read_patients(file, target):
     return read_csv(
         file,
         target=target,
+        group="patient",
         classes=CLASSES,
         features=["age", "sex", "smoker", "creatinine", "bmi", "glucose"],
         # Replace the next four lines by those that fluffle statistics prints.

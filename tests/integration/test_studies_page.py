@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -114,11 +115,16 @@ def kept_model(site: str, run: str) -> Path:
     return Path(site, "models", status(run)["run_id"])
 
 
+def is_held_out(patient: int) -> bool:
+    return int.from_bytes(hashlib.sha256(f"0:{patient}".encode()).digest()) < 0.4 * 2**256
+
+
 def held_out(data: str, target: str, folder: Path) -> tuple[np.ndarray, np.ndarray]:
     """The inputs and outcomes of a hospital's held-out patients, with the encoding in a site's
     folder of a model, computed without Fluffle.
     """
-    rows = pd.read_csv(f"data/{data}/held-out.csv")
+    rows = pd.read_csv(f"data/{data}/patients.csv")
+    rows = rows[rows.patient.map(is_held_out)]
     inputs = []
     for column in json.loads((folder / "model.encoding.json").read_text())["columns"]:
         cells = rows[column["name"]]
@@ -230,11 +236,14 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     run = fl.load("runs/readmit-2")
     best = status("readmit-2")["best_version"]
     np.testing.assert_array_equal(w, run.weights(best)["trainable/w"])
+    wait_until(lambda: "best version is" in (at_west / "report.txt").read_text())
+    np.testing.assert_array_equal(w, np.load(at_west / "best.npz")["w"])
     assert run.history.auc[best] == run.history.auc.max() == pytest.approx(exact, abs=0.01)
 
     # When a patient is removed, and two of three approve a second study with the same shapes
-    table = Path("data/north/train.csv")
-    table.write_text("".join(table.read_text().splitlines(keepends=True)[:-1]))
+    table = pd.read_csv("data/north/patients.csv")
+    trained = table.index[~table.patient.map(is_held_out)]
+    table.drop(trained[0]).to_csv("data/north/patients.csv", index=False)
     first = reader.study
     reader.proposes("diabetes")
     for site in ("north", "south"):
@@ -247,7 +256,8 @@ def test_three_hospitals_serve_two_studies(reader: Reader) -> None:
     # Then the two have a model that is good for the new task, made without that patient
     for site in ("north", "south"):
         assert compared_at(site, "diabetes", site, "diabetes")["federated"] > 0.72
-    assert (examples_of("north", "readmit-2"), examples_of("north", "diabetes")) == ({900}, {899})
+    assert examples_of("north", "readmit-2") == {len(trained)}
+    assert examples_of("north", "diabetes") == {len(trained) - 1}
     before, after = logged("north", "run")[-2:]
     assert (before["study"], after["study"]) == (first, reader.study)
     assert before["data_sha256"] != after["data_sha256"]

@@ -129,10 +129,11 @@ def test_keras_predicts_and_test_examples_need_the_same_encoding(tmp_path: Path)
     def own_loss(y: Any, outputs: Any) -> Any:
         return keras.losses.sparse_categorical_crossentropy(y, outputs)
 
-    model.compile(loss=own_loss, metrics=["recall"])
+    model.compile(loss=own_loss, metrics=["f1"])
     run = simulate(tmp_path, fl.keras_task(model, train, test), positive=0)
-    recall = np.mean(np.argmax(run.model(test.x[test.y == 0]), 1) == 0)
-    assert run.summary["metrics"]["recall"] == pytest.approx(recall)
+    predicted, true = np.argmax(run.model(test.x), 1) == 0, test.y == 0
+    f1 = 2 * sum(predicted & true) / (sum(predicted) + sum(true))
+    assert run.summary["metrics"]["f1"] == pytest.approx(f1)
     expected = run.model(EXPECTED)
     for given in (None, model):
         np.testing.assert_allclose(next_day(run, model=given).predict(NEW), expected, atol=1e-5)

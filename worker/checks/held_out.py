@@ -17,7 +17,7 @@ from fluffle.worker.data.splits import numbered_groups
 from fluffle.worker.data.structure import Examples, are_measured, count_of, labels_of
 from fluffle.worker.data.summaries import summarised
 from fluffle.worker.files.understood import several, shortened, some
-from fluffle.worker.tasks.task import Task, classes_of
+from fluffle.worker.tasks.task import StreamedTask, Task, classes_of
 
 #: More whole numbers without names may be counts or tokens.
 _MAX_CLASSES = 20
@@ -27,13 +27,13 @@ _STRATIFY = "Set task.stratify = true (in Python: stratify=True), or raise task.
 def doubts_about_parts(task: Task) -> Iterator[str]:
     """Yields warnings about the examples that the task has returned so far."""
     training = task._read.get("dataset")
-    if training is None or not task.holds_out:
+    if training is None or isinstance(task, StreamedTask):
         return
     yield from _of_files(task)
     for part in sorted(task._read.keys() - {"dataset"}):
         yield from _of_pair(task._read[part], training, f"{part}()")
     yield from _of_classes(task)
-    if not task.validation_share or "validation" in task._read:
+    if not (task.validation_share and task.holds_out) or "validation" in task._read:
         return
     has_groups = description_of(training).groups is not None
     if has_groups and task.decided_on is None:

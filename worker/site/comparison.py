@@ -76,13 +76,15 @@ def compared(
     alone: Candidate,
     turns: int,
     before_measuring: Callable[[], None],
+    overlap: str = "",
 ) -> Comparison:
     """Returns both models' metrics, with the intervals of their differences. Raises: the errors of
-    the trainer and of ``before_measuring``.
+    the trainer and of ``before_measuring``. overlap: as in ``HeldOut``.
     """
     of_federated, examples = trainer.evaluate(*federated)
     of_alone, _ = trainer.evaluate(*alone)
     why = "" if examples >= GROUPS else f"it needs {GROUPS} or more examples from test()"
+    why = overlap or why
     without_groups = []
     order = np.random.default_rng(0).permutation(examples).astype(np.int32)
     for group in [] if why else np.array_split(order, GROUPS):

@@ -13,6 +13,7 @@ from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.incoming import with_weights
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.site.gate import Gate
+from fluffle.worker.site.overlap import Overlap
 from fluffle.worker.site.run_record import run_record
 from fluffle.worker.site.task_choice import TaskChoice
 from fluffle.worker.tasks.task import Task
@@ -33,7 +34,9 @@ class SiteContext:
         secret: bytes,
         open_task: Callable[[Plan], Task],
         make_trainer: Callable[[Plan], LocalTrainer],
+        overlap: Overlap,
     ) -> None:
+        self.overlap = overlap
         self.gate = gate
         self.client = client
         self.task_choice = task_choice
@@ -77,4 +80,6 @@ class SiteContext:
         choice = self.gate.choice
         if choice is not None and self.gate.has_audit_log:
             self.gate.record("run", **run_record(plan, choice, task, self.gate.policy))
+        if choice is not None:
+            self.overlap.check(choice.run.run_id, task)
         return task

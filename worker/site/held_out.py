@@ -30,6 +30,8 @@ class HeldOut(NamedTuple):
     examples: int
     #: None unless the policy shares them.
     auc_bins: AucBins | None = None
+    #: Why these results do not count (``overlap.py``), or "".
+    overlap: str = ""
 
     def __str__(self) -> str:
         values = ", ".join(f"{name} {shown(name, value)}" for name, value in self.metrics.items())
@@ -74,7 +76,7 @@ def to_share(
     if policy.evaluation is None or newest is None:
         return None
     evaluation = evaluation_of(model, ONE_SITE + site, measured.metrics, measured.examples)
-    why = policy.objection_to_evaluation(measured.examples)
+    why = measured.overlap or policy.objection_to_evaluation(measured.examples)
     if TAKES_SITE_METRICS not in newest.headers:
         why = "the aggregator is of an earlier release, which does not take them"
     elif evaluation.diverged or not evaluation.metrics:

@@ -1,10 +1,11 @@
-"""Stores the last version of a run at a site, ready to load, with a short report.
+"""Stores the last and the best version of a run at a site, ready to load, with a short report.
 
 The files are::
 
     RUN_ID/model.keras     for a TorchTask: model.safetensors; for an ArrayTask: model.npz
                            (``training.save`` gives other names: ``engines/model_files.py``)
-    RUN_ID/model.encoding.json    if a reader has encoded the site's table
+    RUN_ID/best.keras      the best version, if the run has one
+    RUN_ID/model.encoding.json, best.encoding.json    if a reader has read the site's table
     RUN_ID/report.txt      for people
     RUN_ID/report.json     the same facts for programs; written last
 """
@@ -28,7 +29,7 @@ from fluffle.schemas.messages import ModelNotice
 from fluffle.schemas.tensors import model_groups
 from fluffle.worker.data.declared import names_of
 from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.engines.model_files import saves_trained
+from fluffle.worker.engines.model_files import BEST, saves_trained
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.site.comparison import Comparison
 from fluffle.worker.site.contribution import Contribution, shown
@@ -43,6 +44,7 @@ _REPORT = "report.json"
 _TEXT = "report.txt"
 #: The key of the comparison in the report.
 _ALONE = "compared_with_alone"
+_BEST = "best"
 #: How a program loads each kind of file.
 _LOADS = {
     "model.keras": 'keras.saving.load_model("model.keras")',
@@ -77,18 +79,47 @@ class KeptModel:
 
     def add(self, comparison: Comparison) -> None:
         """Add the comparison to the stored report. Raises: UserError."""
-        facts = self._report() | {_ALONE: comparison.facts()}
+        self._extend({_ALONE: comparison.facts()}, [*comparison.lines()])
+
+    def lacks_best(self) -> bool:
+        """Returns whether the site has this version, but not yet the best one."""
+        report = self._any_report()
+        return report.get("version") == self._model.version and _BEST not in report
+
+    def add_best(
+        self,
+        task: Task,
+        state: Tensors | None,
+        version: int,
+        weights: Tensors,
+        metrics: Mapping[str, float],
+    ) -> Path:
+        """Write the best version, and add it to the report; returns its file. Raises: UserError."""
+        with trying_to(f"write the model to {self.folder}"):
+            file = self._write_files(task, state, model_groups(weights), _BEST)
+        facts = {"version": version, "file": file.name, "metrics": _finite(metrics)}
+        values = "".join(f", {name} {shown(name, value)}" for name, value in metrics.items())
+        # A notice of this message has one hash for both versions.
+        more = {_BEST: facts, "message_sha256": tensors_sha256(self._model.tensors)}
+        self._extend(more, [f"The run's best version is {version}: {file.name}{values}"])
+        return file
+
+    def _extend(self, more: dict[str, Any], lines: list[str]) -> None:
+        facts = self._report() | more
         with trying_to(f"write the report in {self.folder}"):
             text = (self.folder / _TEXT).read_text(encoding="utf-8")
-            replace_file(self.folder / _TEXT, "\n".join([text, *comparison.lines(), ""]))
+            replace_file(self.folder / _TEXT, "\n".join([text, *lines, ""]))
             replace_file(self.folder / _REPORT, json.dumps(facts, indent=1) + "\n")
 
     def _report(self) -> dict[str, Any]:
         """Returns the stored facts of this version; nothing if the site does not have it."""
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            report: dict[str, Any] = json.loads((self.folder / _REPORT).read_bytes())
-            if report["weights_sha256"] == self._sha256:
-                return report
+        report = self._any_report()
+        hashes = report.get("weights_sha256"), report.get("message_sha256")
+        return report if self._sha256 in hashes else {}
+
+    def _any_report(self) -> dict[str, Any]:
+        with suppress(OSError, ValueError, TypeError):
+            return dict(json.loads((self.folder / _REPORT).read_bytes()))
         return {}
 
     def store(
@@ -106,12 +137,12 @@ class KeptModel:
         with trying_to(f"write the model to {self.folder}"):
             make_folders(self.folder)
             (self.folder / _REPORT).unlink(missing_ok=True)
-            file = trying(task, lambda: self._write(task, state))
-            for part in filter(Path.is_file, [file, *file.glob("**/*")]):
-                sync_file(part)
-            self._write_encoding(task)
+            file = self._write_files(task, state, self._weights, "model")
             facts = self._facts(file, task, measured)
             lines = _lines(facts, measured.metrics)
+            if measured.overlap:
+                lines += ["", f"These results do not count: {measured.overlap}."]
+                facts["overlap"] = measured.overlap
             if contribution is not None:
                 lines += ["", f"Since it was started, this site {contribution.summary()}."]
                 facts["updates"] = contribution.facts()
@@ -121,7 +152,6 @@ class KeptModel:
 
     def _facts(self, file: Path, task: Task, measured: HeldOut) -> dict[str, Any]:
         model = self._model
-        metrics = measured.metrics.items()
         return {
             "run_id": model.run.run_id,
             "version": model.version,
@@ -132,26 +162,36 @@ class KeptModel:
             "columns": names_of(task.columns),
             "classes": names_of(task.classes),
             "held_out_examples": measured.examples or None,
-            "metrics": {name: value if math.isfinite(value) else None for name, value in metrics},
+            "metrics": _finite(measured.metrics),
         }
 
-    def _write_encoding(self, task: Task) -> None:
+    def _write_files(self, task: Task, state: Tensors | None, weights: Tensors, stem: str) -> Path:
+        file = trying(task, lambda: self._write(task, state, weights, stem))
+        for part in filter(Path.is_file, [file, *file.glob("**/*")]):
+            sync_file(part)
         # The check spares other tasks a further reading of their data.
         encoding = encoding_at_site(task, "dataset") if JOURNAL.has_tables else None
         if encoding is not None:
-            replace_file(self.folder / f"model{ENCODING_SUFFIX}", encoding.as_json())
+            replace_file(self.folder / f"{stem}{ENCODING_SUFFIX}", encoding.as_json())
+        return file
 
-    def _write(self, task: Task, state: Tensors | None) -> Path:
+    def _write(self, task: Task, state: Tensors | None, weights: Tensors, stem: str) -> Path:
         plan = self._model.plan
         has_own_layers = plan.weights is not None and plan.weights.keep is not None
         is_personal = has_own_layers or plan.training.algorithm == "ditto"
         personal = state if is_personal and state else None
         engine = engine_for(plan)
         if saves_trained(plan, task):
-            return engine.save_trained(plan, self._weights, personal, self.folder)
-        file = self.folder / f"model{engine.suffix}"
-        engine.save(engine.model(plan, self._weights, personal), plan, file)
+            return engine.save_trained(
+                plan, weights, personal, self.folder, BEST if stem == _BEST else ""
+            )
+        file = self.folder / f"{stem}{engine.suffix}"
+        engine.save(engine.model(plan, weights, personal), plan, file)
         return file
+
+
+def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:
+    return {name: value if math.isfinite(value) else None for name, value in metrics.items()}
 
 
 def _lines(facts: Mapping[str, Any], metrics: Mapping[str, float]) -> list[str]:

@@ -60,6 +60,7 @@ def keep_last_version(
         state = states.load((model.version, model.attempt)) if plan.keeps_state else None
         scope = Scope(model.version, at_site=True, state=state)
         measured = measure(site.trainers.of(plan), model.tensors, scope, site.gate.policy)
+        measured = measured._replace(overlap=site.overlap.finding)
         if part:
             part.contribution.measured_last(measured.metrics)
             part.share(model, measured)
@@ -92,7 +93,7 @@ def _compared(site: SiteContext, plan: Plan, federated: Candidate) -> Comparison
     job = Job(site.client, 0)
     own = train_alone(trainer, trainer.initial(), job, turns, versions, check)
     alone = Candidate(own.tensors, replace(federated.scope, state=own.state))
-    return compared(trainer, federated, alone, turns, check)
+    return compared(trainer, federated, alone, turns, check, site.overlap.finding)
 
 
 def _check_may_go_on(site: SiteContext) -> None:

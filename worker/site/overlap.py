@@ -2,7 +2,7 @@
 
 During a run, a file at the site has a salted hash for each example. Each reading of the data
 replaces it, so a deleted example leaves nothing. After the run, the file has only the finding and
-one hash of all held-out examples.
+hashes of all held-out examples together.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from fluffle.base.durable import make_folders, replace_file
 from fluffle.base.errors import describe
 from fluffle.base.outputs import trying_to
 from fluffle.worker.data.alignment import description_of
+from fluffle.worker.data.facts import facts_of
 from fluffle.worker.site.row_marks import Marks, has_groups, marks_of
 from fluffle.worker.tasks.task import Task, examples_of
 
@@ -41,13 +42,16 @@ class Memory(BaseModel):
     untouched: list[int] = []
     #: One hash of all held-out examples; "" before the first reading.
     held_out: str = ""
+    #: The number of training examples, and one hash of the held-out targets in order. Both stay
+    #: when a site only corrects a unit.
+    targets: str = ""
     #: Why results on them do not count, or "".
     finding: str = ""
 
-    def after(self, training: Marks, test: Marks, are_groups: bool, is_stable: bool) -> Memory:
+    def after(self, training: Marks, test: Marks, are_groups: bool, has_kept_sides: bool) -> Memory:
         """Returns the memory of a site that now has these examples.
 
-        is_stable: whether ``split`` has given each group its lasting side.
+        has_kept_sides: whether that is known even if no example is recognised.
         """
         trained = np.array(self.trained, np.uint64)
         if are_groups:
@@ -60,14 +64,14 @@ class Memory(BaseModel):
         held_out = hashlib.sha256(np.sort(test).tobytes()).hexdigest()
         # A task that scales by its own means changes all rows when one is deleted.
         is_recognised = np.isin(trained, np.union1d(training, test)).any()
-        is_lost = bool(self.held_out) and not (is_recognised or is_stable)
+        is_lost = bool(self.held_out) and not (is_recognised or has_kept_sides)
         finding = ""
         if is_used.any():
             finding = (
                 f"in this run, the site has trained on {is_used.sum():,} of its {len(test):,} "
                 f"held-out examples{', or on others of their groups' if are_groups else ''}"
             )
-        elif held_out == self.held_out:
+        elif held_out == self.held_out or (has_kept_sides and not is_recognised):
             finding = self.finding
         elif is_lost or self.finding == _UNKNOWN:
             finding = _UNKNOWN
@@ -114,9 +118,12 @@ class Overlap:
             _log.info(f"held-out and training examples are not compared: {describe(error)}")
             return
         are_groups = has_groups(task)
-        division = description_of(examples_of(task, "test")).division
+        held_out = examples_of(task, "test")
+        division = description_of(held_out).division
         is_stable = are_groups and bool(division.line) and division.stable
-        memory = memory.after(training, test, are_groups, is_stable)
+        targets = f"{len(training)} {facts_of(held_out.y, held_out.y).fingerprint}"
+        memory = memory.after(training, test, are_groups, is_stable or targets == memory.targets)
+        memory.targets = targets
         self._store(run_id, memory)
         self.finding = memory.finding
         if self.finding:

@@ -39,19 +39,22 @@ from fluffle.schemas import (
     RunStamp,
     UserError,
 )
+from fluffle.schemas.best_version import BEST_FOLLOWS, BEST_VERSION
 from fluffle.schemas.run_task import CHECKS_TASK
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
-from fluffle.worker.data.same_encoding import at_site
+from fluffle.worker.data.context import reading
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.answers import failed_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.incoming import models, tell_unable
 from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated import describes_devices
+from fluffle.worker.site.best_version import keep_best_version
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.last_version import keep_last_version
+from fluffle.worker.site.overlap import Overlap
 from fluffle.worker.site.participation import CannotLoad, Participation, turn_for
 from fluffle.worker.site.reports import reporting
 from fluffle.worker.site.statistics_answer import answer_request
@@ -68,6 +71,8 @@ _log = logging.getLogger(__name__)
 #: The time in seconds for which a site waits if it is not in the run's list of sites. Within this
 #: time, a restarted aggregator publishes its new list.
 _LIST_COMES_S = 30.0
+#: After the last version, a site waits for the best one until the aggregator is silent so long.
+_BEST_COMES_S = 90.0
 #: The secret of sites that have no file for it.
 _SECRET = os.urandom(32)
 _CANNOT_LOAD = "the site cannot read its data or its task; the site's log has the details"
@@ -110,6 +115,8 @@ class ResidentService(Service):
         self._models_folder = models_folder
         #: The run and the number of the last final version that has arrived.
         self._final = ("", -1)
+        #: The last version while the site waits for the best one, and the end of this wait.
+        self._awaits_best: tuple[GlobalModel, float] | None = None
         self._on_model = on_model
         self._on_turn = on_turn
         self._desk = StudyDesk(gate, studies, client) if studies else None
@@ -124,6 +131,7 @@ class ResidentService(Service):
             secret,
             open_task,
             make_trainer,
+            Overlap(models_folder and models_folder.with_name(f".{models_folder.name}-trained")),
         )
         self._shutdown = self._site.shutdown
         #: The site's part in the present run; None between two runs.
@@ -139,7 +147,7 @@ class ResidentService(Service):
         #: waiting.
         self._outside: tuple[str, float] | None = None
 
-    @at_site()
+    @reading(at_site=True)
     def _watch_models(self) -> None:
         _log.info(f"{self._client} waits for a model")
         has_news = False
@@ -160,6 +168,9 @@ class ResidentService(Service):
                     self._on_letter(letter)
                 if arrived is not None and self._on_model_arrived(*arrived):
                     return
+                wait = self._awaits_best
+                if wait and time.monotonic() > wait[1] and self._end_run(wait[0]):
+                    return
         finally:
             self._leave()
 
@@ -175,6 +186,7 @@ class ResidentService(Service):
     def _on_model_arrived(self, model: GlobalModel, size: int) -> bool:
         """Returns True if the service should end."""
         self._on_model(model, size)
+        self._awaits_best = None
         self._unanswered = None
         if self._part is not None:
             self._part.hear_verdicts()
@@ -331,11 +343,23 @@ class ResidentService(Service):
     def _on_final(self, model: GlobalModel) -> bool:
         """Returns True if the service should end."""
         part = self._part_in(model)
+        headers = self._gate.last_model.headers if self._gate.last_model else {}
         if self._final != (model.run.run_id, model.version):
             self._final = model.run.run_id, model.version
             keep_last_version(self._site, model, self._models_folder, part)
+        if self._models_folder and isinstance(best := headers.get(BEST_VERSION), int):
+            keep_best_version(self._site, model, best, self._models_folder)
+        elif self._models_folder and part and BEST_FOLLOWS in headers:
+            self._awaits_best = model, time.monotonic() + _BEST_COMES_S
+            return False
+        return self._end_run(model)
+
+    def _end_run(self, model: GlobalModel) -> bool:
+        """Returns True if the service should end."""
+        self._awaits_best = None
         self._site.drop_task()
-        if part is None:
+        self._site.overlap.forget_examples()
+        if self._part_in(model) is None:
             return False
         self._leave()
         outlook = "; waiting for the next" if self._stay else ""

@@ -64,6 +64,7 @@ def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
     state = _load(site, states, turn) if model.plan.keeps_state else None
     scope = Scope(model.version, at_site=True, state=state)
     of_global = measure(trainer, model.tensors, scope, site.gate.policy)
+    of_global = of_global._replace(overlap=site.overlap.finding)
     seed = seed_for(site.secret, model)
     trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
     of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=trained.state))

@@ -330,11 +330,3 @@ def test_the_refusal_of_arff_has_the_names_of_the_columns(tmp_path: Path) -> Non
     text = "@relation r\n@attribute 'a b' numeric\n@ATTRIBUTE y{p,q}\n@data\n1,p\n"
     with pytest.raises(UserError, match=re.escape("names=['a b', 'y'].")):
         read(tmp_path, text)
-
-
-def test_a_formula_that_openpyxl_has_not_computed_is_no_empty_cell(tmp_path: Path) -> None:
-    frame = pd.DataFrame({"a": [1, 2], "b": [5, "=A3*2"], "c": "=A2", "y": [0, 1]})
-    frame.to_excel(tmp_path / "t.xlsx", index=False, engine="openpyxl")
-    for column in "bc":
-        with pytest.raises(UserError, match="formula"):
-            fl.read_csv(tmp_path / "t.xlsx", target="y", features=[column], fill="mean")

@@ -72,3 +72,13 @@ def test_one_class_has_no_auc_and_a_diverged_model_has_no_metric():
     y = np.zeros(14, int)
     assert math.isnan(measured(of_classes, np.eye(2)[y], y, True)["auc"])
     assert all(map(math.isnan, measured(of_classes, np.full((14, 2), np.nan), y, True).values()))
+
+
+@pytest.mark.parametrize("positive", [0, 1])
+def test_the_positive_class_is_scikit_learns_pos_label(positive):
+    y, predicted = np.random.default_rng(0).integers(2, size=(2, 50))
+    for batch in (of_classes(np.eye(2)[predicted], y, True), of_labels(predicted, y, False)):
+        metrics = NamedMetrics(NAMED, positive)
+        metrics.add(batch)
+        for name, value in of_predictions(y == positive, predicted == positive, "binary").items():
+            assert metrics.value(name) == pytest.approx(value)

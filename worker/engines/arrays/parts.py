@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from fluffle.schemas import UserError
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.comparison import compare, refuse
@@ -16,6 +17,7 @@ from fluffle.worker.data.description import Description
 from fluffle.worker.data.readings import readings_of_run
 from fluffle.worker.data.structure import Examples
 from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.task import examples_of
 
 
 def check_parts(task: ArrayTask, warn: Callable[[str], None]) -> None:
@@ -32,6 +34,9 @@ def check_parts(task: ArrayTask, warn: Callable[[str], None]) -> None:
     if not any(own.line or own.classes for own in others.values()):
         return
     training = description_of(_returned(task.dataset))
+    if test.y is not None:
+        with suppress(UserError):  # for the run's description and checks; see the warnings below
+            examples_of(task, "test")
     for source, own in others.items():
         found = compare(own, training, source, "dataset()")
         refuse(found, "encoding")

@@ -1,0 +1,50 @@
+"""Stores a run's best version at a site, beside the last one."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+from fluffle.base.errors import contained, describe
+from fluffle.broker import Closed, Recalled
+from fluffle.schemas import GlobalModel, UserError
+from fluffle.schemas.best_version import BEST_TENSORS
+from fluffle.worker.site.context import SiteContext
+from fluffle.worker.site.kept_model import KeptModel
+from fluffle.worker.site.states import SiteStates
+from fluffle.worker.tasks.same_task import OtherTask
+from fluffle.worker.training.interface import Scope
+
+_log = logging.getLogger(__name__)
+
+
+def keep_best_version(site: SiteContext, last: GlobalModel, version: int, folder: Path) -> None:
+    """last: the last version, whose message has the best one. Nothing leaves the site."""
+    if not KeptModel(folder, last).lacks_best() or site.gate.policy.objection_to(last.plan):
+        return
+    try:
+        site.choose_task(last.plan)
+        whole = site.with_weights(last)
+        if whole is None or whole.version != last.version:
+            raise UserError("its download did not end")
+        file = _store(site, whole, version, KeptModel(folder, whole))
+        _log.info(f"the best version, {version}, is stored in {file}")
+    except (OtherTask, Recalled):
+        pass  # the site has refused this run
+    except Closed:
+        raise
+    except BaseException as error:
+        _log.warning(f"the best version, {version}, was not stored: {describe(contained(error))}")
+
+
+def _store(site: SiteContext, last: GlobalModel, version: int, kept: KeptModel) -> Path:
+    prefix = "" if version == last.version else BEST_TENSORS
+    weights = {k.removeprefix(prefix): a for k, a in last.tensors.items() if k.startswith(prefix)}
+    if not weights:
+        raise UserError("the aggregator could not send it. The organiser can export it")
+    plan = site.task_choice.own_plan(last.plan)
+    task = site.tasks.of(plan)
+    states = SiteStates(site.states, last.run.run_id, site.client)
+    state = states.load((last.version, last.attempt)) if plan.keeps_state else None
+    metrics, _ = site.trainers.of(plan).evaluate(weights, Scope(version, at_site=True, state=state))
+    return kept.add_best(task, state, version, weights, metrics)
