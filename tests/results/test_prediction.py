@@ -129,8 +129,8 @@ def test_keras_predicts_and_test_examples_need_the_same_encoding(tmp_path: Path)
     def own_loss(y: Any, outputs: Any) -> Any:
         return keras.losses.sparse_categorical_crossentropy(y, outputs)
 
-    model.compile(loss=own_loss, metrics=["f1"])
-    run = simulate(tmp_path, fl.keras_task(model, train, test), positive=0)
+    model.compile(loss=own_loss)
+    run = simulate(tmp_path, fl.keras_task(model, train, test, metrics=["f1"]), positive=0)
     predicted, true = np.argmax(run.model(test.x), 1) == 0, test.y == 0
     f1 = 2 * sum(predicted & true) / (sum(predicted) + sum(true))
     assert run.summary["metrics"]["f1"] == pytest.approx(f1)

@@ -42,6 +42,7 @@ INPUTS = {
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version
             header.attempt header.answered header.takes_site_metrics
+            header.best_follows header.best_version
             plan.sends plan.asks plan.extras plan.bits secure.max_value secure.scale
         """,
         Decided.NO_EFFECT: """

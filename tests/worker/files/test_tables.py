@@ -763,6 +763,10 @@ def test_formulas_that_were_never_computed_are_not_zeros(tmp_path: Path) -> None
     with pytest.raises(UserError, match="row 2, column 'months': the formula has no stored result"):
         read_csv(path, target="pain")
     assert read_csv(path, target="pain", features=["age"]).x.tolist() == [[5], [6]]
+    # And as openpyxl saves it
+    for results in (("", ""), (60, "")):
+        with pytest.raises(UserError, match="formula"):
+            read_csv(with_formulas(results, ""), target="pain", fill="mean")
     # But results that a program has stored count, also if they are 0
     assert read_csv(with_formulas((0, 72), to_compute), target="pain").x[:, 1].tolist() == [0, 72]
     assert read_csv(with_formulas((0, 0), ""), target="pain").x[:, 1].tolist() == [0, 0]
