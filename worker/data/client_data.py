@@ -36,8 +36,6 @@ from fluffle.worker.data.times import as_times
 _OF_PICTURE = 3
 #: If pictures have no value above this limit, they were scaled, for example to the range 0 to 1.
 _SCALED = 5
-#: The largest number of columns that a warning names.
-_NAMED = 6
 _OF = "ClientData.of"
 
 
@@ -135,7 +133,7 @@ class ClientData:
         """
         data = cls.joined(clients, classes, columns)
         empty = [str(name) for name in clients if str(name) not in data.clients]
-        about_columns = [*doubts_about_clients(data._description, data.x, data.owners)][:_NAMED]
+        about_columns = doubts_about_clients(data._description, data.x, data.owners)
         doubts = (*about_columns, *data.doubts_about_scale(), *doubts_about_empty(empty))
         if not doubts:
             return data

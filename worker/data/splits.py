@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from numbers import Integral, Real
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -41,11 +41,11 @@ class Split:
         if not isinstance(self.stratify, bool):
             raise UserError("split(): stratify= is True or False. The classes are those of y.")
         if self.fold is None and self.folds is None:
-            if not (isinstance(self.test, Real) and 0 < float(self.test) < 1):
+            if not (isinstance(self.test, float | Real) and 0 < float(self.test) < 1):
                 raise UserError(f"split(test={self.test}): the share must be above 0 and below 1")
         elif self.test is not None:
             raise UserError("split(): folds= already says how much is held out. Omit test=.")
-        elif not isinstance(self.folds, Integral) or self.folds < 2:
+        elif not isinstance(self.folds, int | np.integer) or self.folds < 2:
             raise UserError("split(): folds= must be 2 or more, as in split(fold=0, folds=5)")
         elif self.fold not in range(self.folds):
             raise UserError(f"split(): with folds={self.folds}, fold= is 0 to {self.folds - 1}")
@@ -87,7 +87,7 @@ class Split:
 
     def _by_name(self, names: Array) -> Mask:
         """Sites rely on this rule to give a name the same side in every release."""
-        if not isinstance(self.seed, Integral):
+        if not isinstance(self.seed, int | np.integer):
             raise UserError("split(): with groups, seed= must be a whole number")
         texts = (f"{self.seed}:{name}".encode(errors="replace") for name in names.tolist())
         lots = np.array([int.from_bytes(hashlib.sha256(text).digest()[:6]) for text in texts])
@@ -102,7 +102,7 @@ class Split:
         if self.test is None:
             return np.asarray(places % (self.folds or 1) == self.fold)
         taken = np.floor(np.arange(len(places) + 1) * self.test + 0.5)
-        return (np.diff(taken) > 0)[places]
+        return np.take(np.diff(taken) > 0, places)
 
     def _latest(self, times: Array, owners: Array) -> Mask:
         """Equal times stay on one side, and each owner's first time is never held out."""

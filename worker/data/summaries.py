@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from fluffle.worker.data.raw_table import RawTable, Rule
 #: always differ.
 MAX_COLUMNS = 200
 MAX_CLIENTS = 100
+_MAX_DOUBTS = 6
 
 
 def summarised(description: Description, x: Nested) -> Description:
@@ -30,7 +32,7 @@ def summarised(description: Description, x: Nested) -> Description:
 def doubts_about_clients(
     description: Description, x: Nested, owners: NDArray[Any] | None
 ) -> Iterator[str]:
-    """Yields a warning for each column whose values are different at some client."""
+    """Yields a warning for each of the first columns whose values differ at some client."""
     if owners is None or not 1 < len(description.clients) <= MAX_CLIENTS:
         return
     if (table := _table(description, x)) is None:
@@ -40,6 +42,10 @@ def doubts_about_clients(
         for name, summary in _summaries(table.only(owners == number)).items():
             if summary.count >= 2 * MIN_VALUES:
                 columns.setdefault(name, {})[client] = summary
+    yield from islice(_doubts(columns), _MAX_DOUBTS)
+
+
+def _doubts(columns: dict[str, dict[str, ColumnSummary]]) -> Iterator[str]:
     for name, by_client in columns.items():
         varies = any(one.deviation or one.words for one in by_client.values())
         if varies and (found := [*outliers(name, by_client)]):

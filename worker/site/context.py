@@ -80,6 +80,5 @@ class SiteContext:
         choice = self.gate.choice
         if choice is not None and self.gate.has_audit_log:
             self.gate.record("run", **run_record(plan, choice, task, self.gate.policy))
-        if choice is not None:
-            self.overlap.check(choice.run.run_id, task)
+        self.overlap.check(plan.run.run_id if plan.run else "embedded", task)
         return task

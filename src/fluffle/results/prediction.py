@@ -58,7 +58,7 @@ def predictions(
     with needs("data", "reading tables needs pyarrow"):
         from fluffle.worker.files.new_rows import inputs_of
     x = inputs_of(table, encoding, facts.summaries if facts else {}, **form)
-    is_empty = np.isnan(x).all(axis=1)
+    is_empty = np.isnan(x[:, 0])
     if is_empty.all():
         raise UserError("the table has only empty rows")
     engine = engine_of_run(folder, plan, places)

@@ -96,7 +96,7 @@ def _metrics(plan: Plan, task: Task) -> dict[str, Any]:
             metrics = metrics_of(task, new_model(task))
     if isinstance(metrics, Mapping):
         return dict(metrics)
-    found = {}
+    found: dict[str, Any] = {}
     for metric in metrics if isinstance(metrics, list | tuple) else [metrics]:
         with suppress(UserError):
             is_of_keras = hasattr(metric, "update_state") and hasattr(metric, "name")

@@ -22,7 +22,6 @@ from fluffle.worker.data.comparison import compare, refuse
 from fluffle.worker.data.description import Described, Description, described
 from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
 from fluffle.worker.data.summaries import doubts_about_clients
-from fluffle.worker.files.understood import line, shortened
 from fluffle.worker.tasks.torch.labels import Place, is_of_hugging_face, labels_of_items
 from fluffle.worker.tasks.torch.loaders import Loader, unpacked
 
@@ -202,8 +201,8 @@ def _joined(parts: Mapping[str, Part], source: str) -> Part:
     sizes = [count_of(part.examples.y) for part in parts.values()]
     owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
     earlier.remember(whole, owners=owners)
-    if doubts := shortened(doubts_about_clients(whole, x, owners)):
-        whole = replace(whole, line=line(source, doubts), has_doubts=True)
+    if doubts := "; ".join(doubts_about_clients(whole, x, owners)):
+        whole = replace(whole, line=f"{source}: {doubts}", has_doubts=True)
     joined = Part(described(x, y, whole), owners=owners, clients=tuple(parts))
     if not datasets:
         return replace(joined, is_of_tensors=all(one.is_of_tensors for one in parts.values()))
