@@ -33,15 +33,18 @@ from fluffle.aggregator.coordinator.effects import (
     Hold,
     MakeVersion,
     Publish,
+    RecordDeparture,
     RecordDropouts,
     RecordEvaluation,
     RecordFailure,
     RecordSiteResult,
     Reject,
+    RejectBuffer,
     SaveBuffer,
     Unmask,
 )
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
+from fluffle.aggregator.coordinator.timers import QUIET_S
 from fluffle.aggregator.disk_space import room_for_updates
 from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.facts.sums import Traffic
@@ -76,6 +79,7 @@ from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.messages import MAX_STALENESS, FromWorker
 from fluffle.schemas.run_status import TRAINED_ON
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
+from fluffle.schemas.studies import RATIONED
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.verdicts import answered_header, verdict_headers
 
@@ -281,6 +285,8 @@ class Leader:
         site = _sender(delivery) or getattr(message, "client", "")
         if site in self._experiment.residents:
             self.presence.saw(site)
+            if RATIONED in envelope.headers:
+                self.coordinator.pacing.ration()
         if isinstance(message, ClientUpdate):
             self._fetched_bytes = message.received_bytes
         if isinstance(message, Evaluation) and not self._ledger.takes_evaluation(
@@ -323,13 +329,20 @@ class Leader:
                 warn_if_unchecked(event, envelope.headers)
 
     def _hear_of_work(self, event: Event, sender: str | None) -> None:
-        client = event.worker if event.kind == "left" else event.client
+        client = event.client if event.kind == "training" else event.worker
         if client is None or not self._may_speak_for(client, sender):
             return
-        if event.kind == "training":
-            self.coordinator.turns.still_training(client, self._clock() + _REPORTED_S)
-        elif event.kind == "left" and client in self._experiment.residents:
-            self.coordinator.turns.still_training(client, -math.inf)
+        experiment = self._experiment
+        if client not in experiment.residents:
+            # A simulated device that drops out does not take its report back.
+            is_reliable = experiment.devices is None or experiment.participation.mode == "cohort"
+            if event.kind == "training" and is_reliable:
+                self.coordinator.on_work(client, self._clock() + _REPORTED_S)
+            return
+        seconds = {"training": _REPORTED_S, "joined": QUIET_S}.get(event.kind, -math.inf)
+        self.coordinator.on_work(client, self._clock() + seconds)
+        if event.kind == "unable":  # a site with a privacy budget reports no failure
+            self._execute(self.coordinator.on_refusal(client, event.reason or ""), None)
 
     def _may_speak_for(self, client: str, sender: str | None) -> bool:
         """As for updates: a site speaks only for itself, and nobody else speaks for a site."""
@@ -406,6 +419,11 @@ class Leader:
             case SaveBuffer():
                 ledger.save_buffer(effect, self._intake.unacked, elapsed_s)
                 self._intake.ack()
+            case RejectBuffer(client, reason):
+                ledger.reject_buffer(reason, "" if client.isdecimal() else client)
+                _log.warning(f"rejected the first update of {client} ({reason}: {REASONS[reason]})")
+            case RecordDeparture(site):
+                ledger.record_departure(site)
             case Unmask(request):
                 ledger.check_lead()
                 self._ask(request)

@@ -149,9 +149,9 @@ class AdmissionTable(Table):
     #: The largest number of training examples of an update, as a multiple of the median of the
     #: updates in the last 20 versions. 0: no limit.
     examples_factor: Annotated[NonNegative, MayChange()] = 1000.0
-    #: The largest length of an update, as a multiple of the updates' median length in the last 20
-    #: versions. Longer updates are rejected with the reason ``too_long``. An update that is shorter
-    #: than a tenth of the model's length is never too long. 0: no limit.
+    #: The largest length of an update, as a multiple of the usual length of comparable updates
+    #: (docs/security.md). Longer updates are rejected with the reason ``too_long``. An update that
+    #: is shorter than a tenth of the model's length is never too long. 0: no limit.
     norm_factor: Annotated[NonNegative, MayChange()] = 100.0
 
 
@@ -286,8 +286,8 @@ class Experiment(Table):
 
     @property
     def awaits_trainings(self) -> bool:
-        """Whether the deadline waits for the clients of a cohort that are still training."""
-        return self.participation.mode == "cohort" and self.aggregation.deadline_s is None
+        """Whether the deadline waits for clients that are still at work."""
+        return self.aggregation.deadline_s is None
 
     @property
     def longest_turn_s(self) -> float:

@@ -46,7 +46,7 @@ REASONS: Mapping[str, str] = {
     "wrong_shape": "the update has other names, dtypes or shapes than the model",
     "evaluated": "this version already has the largest allowed number of evaluators",
     "too_long": (
-        "compared with recent updates, the norm of this update is larger than "
+        "compared with other updates, the norm of this update is larger than "
         "admission.norm_factor allows"
     ),
     "not_finite": "the update contains NaN, infinity or a value beyond ±1e30",

@@ -30,9 +30,13 @@ def of_earlier(document: Mapping[str, Any]) -> Mapping[str, Any]:
     stored, the key gets the earlier default.
     """
     table = document.get("aggregation")
-    if not isinstance(table, Mapping) or _OF_FIRST not in table:
+    if not isinstance(table, Mapping):
         return document
     strategy = table.get("strategy")
+    if strategy == "balanced":
+        return {**document, "aggregation": {"formula": 1, **table}}
+    if _OF_FIRST not in table:
+        return document
     rules: dict[str, Any] = {}
     mode = (document.get("participation") or {}).get("mode")
     if strategy == "fedavg" and mode == "concurrent":

@@ -41,6 +41,10 @@ _FileName = Annotated[
     str, Field(pattern=r"^([A-Za-z0-9_]{1,64}/){0,8}[A-Za-z0-9_][A-Za-z0-9_-]{0,63}\.py$")
 ]
 State = Literal["waiting", "approved", "rejected", "withdrawn"]
+#: How the reason begins with which a site of any release declines a run after a withdrawal.
+WITHDRAWN = "the site has withdrawn "
+#: A header of an update: an approval or a privacy budget limits how many more its site may send.
+RATIONED = "rationed"
 PACKAGE_LIST = TypeAdapter(tuple[str, ...])
 
 

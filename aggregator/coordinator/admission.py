@@ -8,14 +8,16 @@ message must be rejected. The first such check gives the reason for the rejectio
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.buffer import Buffer
-from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.lora_ranks import widened
-from fluffle.aggregator.coordinator.norms import Recent, finite, norms_of
+from fluffle.aggregator.coordinator.norms import finite, norms_of
+from fluffle.aggregator.coordinator.outliers import Recent
 from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.extras import with_extras
@@ -39,6 +41,8 @@ from fluffle.schemas.tensors import Spec, is_float, misfit, spec
 
 #: The name of a tensor: its group, then up to eight parts, because a strategy may add parts.
 _MODEL_NAME = re.compile(r"(trainable|non_trainable)(/[A-Za-z0-9_.-]{1,100}){1,8}")
+#: A site is shut out after this many rejections in a row.
+_STALEMATE = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +97,7 @@ class AdmittedUpdate:
     """
 
     update: ClientUpdate
-    #: The length of each group of its tensors, if ``admission.norm_factor`` needs it.
-    norms: dict[str, float]
+    record: UpdateRecord
 
 
 class UpdateAdmission:
@@ -128,7 +131,13 @@ class UpdateAdmission:
         )
         #: For each site, the newest base version of its counted updates.
         self.residents = dict(checkpoint.residents)
-        self.recent = Recent(experiment.admission, checkpoint.recent)
+        self.recent = Recent(experiment.admission, checkpoint.recent, checkpoint.firsts)
+        # The order of arrival must not decide in a deterministic cohort, nor under [privacy].
+        self._compares_in_buffer = not (experiment.aggregation.deterministic or experiment.privacy)
+        for record in checkpoint.buffered if self._compares_in_buffer else ():
+            self.recent.note(record)
+        #: For each site: how many of its updates in a row were too long.
+        self._too_long: Counter[str] = Counter()
         self._measures = experiment.admission.norm_factor > 0
         self._any_extras = any_extras
         self._widens = experiment.participation.lora_ranks is not None
@@ -161,11 +170,41 @@ class UpdateAdmission:
             return reason
         if self._measures:
             norms = norms or norms_of(update.tensors, model, rules.sends)
-            if self.recent.too_long(norms, update.tensors, model):
-                return "too_long"
-        if not update.client.isdecimal():
+        record = UpdateRecord.of(update, version - update.base_version, norms)
+        if self._compares_in_buffer:
+            self.recent.note(record)
+        is_site = not update.client.isdecimal()
+        if self.recent.too_long(record, update.tensors, model):
+            if is_site:
+                self._too_long[update.client] += 1
+            return "too_long"
+        if is_site:
             self.residents[update.client] = update.base_version
-        return AdmittedUpdate(update, norms)
+            del self._too_long[update.client]
+        return AdmittedUpdate(update, record)
+
+    def exposed_by(self, update: ClientUpdate, buffer: Buffer) -> str | None:
+        """The first client of a run was admitted with nothing to compare. Returns it if this update
+        of the second client shows that it has sent an outlier.
+        """
+        clients = buffer.held.clients
+        if not self._measures or len(clients) != 1 or update.client in clients:
+            return None
+        for record in buffer.records:
+            if self.recent.too_long(record, update.tensors, buffer.model):
+                return record.client
+        return None
+
+    def stalemate(self) -> str | None:
+        """If most sites are rejected again and again, returns the cause and the remedy."""
+        shut_out = sorted(site for site, times in self._too_long.items() if times >= _STALEMATE)
+        if 2 * len(shut_out) <= len(self.rules.residents) + self.rules.clients:
+            return None
+        return (
+            f"the updates of most sites ({', '.join(shut_out[:10])}) are rejected as "
+            "too_long, so an earlier update has probably damaged the model. Return to an earlier "
+            "version with fluffle rollback. If the updates are right, raise admission.norm_factor"
+        )
 
     def misfit(self, update: ClientUpdate, buffer: Buffer) -> str:
         """Returns what is wrong with an update that was rejected as ``wrong_shape``."""

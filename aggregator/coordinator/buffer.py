@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 
 from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.selection import client_order
+from fluffle.aggregator.strategies.balanced import without_sites
 from fluffle.aggregator.strategies.base import (
     State,
     Strategy,
@@ -112,9 +113,14 @@ class Buffer:
         return list(self._waiting.values())
 
     @property
+    def records(self) -> list[UpdateRecord]:
+        """The buffer's updates, in the order of arrival."""
+        return [*self._recorded, *self._fresh]
+
+    @property
     def clients(self) -> list[str]:
         """The client of each update in the buffer."""
-        return [fold.client for fold in (*self._recorded, *self._fresh)]
+        return [fold.client for fold in self.records]
 
     def start(self, weights: Tensors) -> None:
         """Make the strategy's first state from the weights of version 0."""
@@ -162,8 +168,7 @@ class Buffer:
         masks.
         """
         assert self._masked is not None
-        folds = [*self._recorded, *self._fresh]
-        pairs = zip(folds, self._masked.members(self.state), strict=True)
+        pairs = zip(self.records, self._masked.members(self.state), strict=True)
         return [Member(f.update_id, f.client, weight, seal) for f, (weight, seal) in pairs]
 
     def words(self) -> int:
@@ -193,7 +198,7 @@ class Buffer:
 
         evaluations: the evaluations that the strategy has not received yet. now: the run's time.
         """
-        self.closed = [*self._recorded, *self._fresh]
+        self.closed = self.records
         staleness = {fold.update_id: fold.staleness for fold in self.closed}
         for update in sorted(self._waiting.values(), key=lambda u: client_order(u.client)):
             self._accept(update, staleness[update.update_id])
@@ -201,6 +206,15 @@ class Buffer:
         self._state = step_at(self._strategy, self.state, now)
         self.model = model_of(self._state)
         return self._clear()
+
+    def forget(self, site: str) -> None:
+        """Let the strategy forget what it remembers of this site, from the next version on."""
+        self._state = without_sites(self.state, [site])
+
+    def discard(self) -> None:
+        """Take back all updates. Only a built-in strategy is known to allow this."""
+        self._state = {k: a for k, a in self.state.items() if not k.startswith("buffer/")}
+        self._clear()
 
     def abandon(self) -> list[UpdateRecord]:
         """Empty the buffer at the end of the run, without a new version. Returns the updates

@@ -12,7 +12,8 @@ The phases of a run, and the events that change the phase::
     RUNNING ──the same with masked updates──> RUNNING with a closed buffer (requests the masks)
     RUNNING ──deadline without min_updates──> RUNNING (on_deadline = extend or step: wait longer,
                                               and publish again) or FINISHING (on_deadline = abort)
-    RUNNING ──deadline of a cohort without deadline_s, while a client trains──> RUNNING (waits)
+    RUNNING ──deadline without deadline_s, while a client is at work──> RUNNING (waits)
+    RUNNING ──trigger, while a large client is far behind (``pacing``)──> RUNNING (waits)
     RUNNING ──the strategy's ``due_at``, instead of trigger and deadline──> RUNNING, next version
     closed buffer ──the helper's sum──> RUNNING, next version;  ──a refusal──> FINISHING (failed)
     RUNNING ──all turns of a sampled cohort have ended──> RUNNING, next version
@@ -57,7 +58,8 @@ messages to the coordinator (see ``Unmask``). So the list never changes. A clien
 update in a buffer.
 
 Every update gets exactly one of the effects Hold, Duplicate and Reject. The next MakeVersion or
-SaveBuffer stores all held updates. ``Finish`` stores the remaining updates as unused.
+SaveBuffer stores all held updates. ``Finish`` stores the remaining updates as unused. Only
+the first client of a run can be rejected after it was held (``RejectBuffer``).
 """
 
 from __future__ import annotations
@@ -78,6 +80,7 @@ from fluffle.aggregator.coordinator.admission import (
     UpdateAdmission,
     first_reason,
 )
+from fluffle.aggregator.coordinator.attempts import Attempts
 from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.effects import (
     Assign,
@@ -89,17 +92,20 @@ from fluffle.aggregator.coordinator.effects import (
     Hold,
     MakeVersion,
     Publish,
+    RecordDeparture,
     RecordDropouts,
     RecordEvaluation,
     RecordFailure,
     RecordSiteResult,
     Reject,
+    RejectBuffer,
     SaveBuffer,
     Unmask,
     UpdateRecord,
 )
 from fluffle.aggregator.coordinator.failures import MIN_TRIES, Failures
 from fluffle.aggregator.coordinator.orders import ordered_turns
+from fluffle.aggregator.coordinator.pacing import Pacing
 from fluffle.aggregator.coordinator.reasons import (
     ADVICE,
     OF_THE_MODEL,
@@ -110,7 +116,7 @@ from fluffle.aggregator.coordinator.reasons import (
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.site_means import SiteMeans
 from fluffle.aggregator.coordinator.stopping import Stopping
-from fluffle.aggregator.coordinator.timers import Timers
+from fluffle.aggregator.coordinator.timers import QUIET_S, Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.selections.base import Selection
 from fluffle.aggregator.strategies.base import Strategy, asks_of, broadcast_of, listener_of
@@ -141,13 +147,9 @@ from fluffle.schemas.codec import one_line
 from fluffle.schemas.consistency.decisions import UPDATES
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.site_metrics import EVALUATOR, is_mean, site_of, yardstick_of
+from fluffle.schemas.studies import WITHDRAWN
 from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tensors import copied
-
-#: After this number of deadlines without a new version, the coordinator asks the sites to train
-#: again, even if some have answered. The broker may have dead-lettered the missing updates,
-#: and such updates never arrive.
-ASK_AGAIN = 8
 
 Phase = Literal["initialising", "running", "finishing", "done"]
 
@@ -158,7 +160,8 @@ class Coordinator:
     SAVED = saved(
         "phase", "version", "updates", "evaluated", "buffer", "turns", "admission", "stopping",
         "_selector", "_timers", "_failures", "_heard", "_unheard", "_hold_updates", "_closed_by",
-        "_attempt", "_extensions", "_resident_failed", "_ending",
+        "_ending", "pacing", _attempt="_attempts.number", _extensions="_attempts.missed_deadlines",
+        _resident_failed="_attempts.has_site_failed",
     )  # fmt: skip
 
     def __init__(
@@ -235,9 +238,9 @@ class Coordinator:
         self._failures = Failures(experiment.concurrency)
         #: Why the buffer that waits for its masks was closed. A restart forgets the reason.
         self._closed_by = "deadline"
-        self._attempt = checkpoint.attempt
-        self._extensions = 0
-        self._resident_failed = False
+        self._attempts = Attempts(checkpoint.attempt)
+        known = chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)
+        self.pacing = Pacing(experiment, known)
         self._ending = ("", "")
 
     # ---- calls that drive the coordinator
@@ -286,6 +289,22 @@ class Coordinator:
         else:
             effects = self._on_client_update(update, now)
         return [*effects, self._call()]
+
+    def on_work(self, client: str, until: float) -> None:
+        """Note that a client is at work until this time. -inf: it has left."""
+        if client not in self.experiment.residents:
+            self.turns.still_training(client, until)
+        elif until == -math.inf:
+            self.turns.site_stops(client)
+        elif self.admission.residents.get(client) != self.version:  # else the report is outdated
+            self.turns.site_trains(client, self.version, until)
+
+    def on_refusal(self, site: str, reason: str) -> list[Effect]:
+        """Handle a site's reason for not training. A site that has withdrawn is forgotten."""
+        if not reason.startswith(WITHDRAWN) or site not in self.admission.residents:
+            return []
+        self.buffer.forget(site)
+        return [RecordDeparture(site)]
 
     def on_masks(self, masks: Masks, now: float) -> list[Effect]:
         """Handle the helper's answer to ``Unmask``."""
@@ -367,7 +386,7 @@ class Coordinator:
             yield Assign([turn], self.turns.patience.seconds)
         else:
             yield self._model({})
-            self._attempt += 1  # makes version 0 newer than this request
+            self._attempts.number += 1  # makes version 0 newer than this request
 
     def _on_initial(self, update: ClientUpdate, now: float) -> Iterator[Effect]:
         reason = first_reason(INITIAL_CHECKS, update, self.admission.rules)
@@ -407,27 +426,46 @@ class Coordinator:
                 return
             if verdict in OF_THEIR_TIME:
                 self.turns.site_is_back(update.client)
+                self.turns.site_stops(update.client)
             yield from self._closed(update.update_id, now)
             return
         update = verdict.update
         if uses_time(self._strategy):
             update = update.model_copy(update={"arrived_s": self.elapsed_s(now)})
+        if self.version == 0 and is_built_in(self.experiment):
+            yield from self._reject_first_outlier(update)
         yield Hold(update.update_id)
         self.turns.contributed(update)
+        self.pacing.note_examples(update.client, update.examples)
+        if not update.client.isdecimal():
+            # The site's next training is under way before the site reports it.
+            self.turns.site_stops(update.client)
+            self.turns.site_trains(update.client, self.version, now + QUIET_S)
         self.turns.admit_again(self._failures.succeeded(update.worker))
-        staleness = self.version - update.base_version
-        self.buffer.add(update, UpdateRecord.of(update, staleness, verdict.norms))
+        self.buffer.add(update, verdict.record)
         self._timers.hold(now)
         if self.experiment.awaits_trainings:
             self._timers.await_trainings(now)
         if now >= self._due_at():
             yield from self._close("strategy", now)
-        elif self._is_due():
+        elif self._is_due() and not self._awaits_large_clients(now):
             usual = self.experiment.aggregation.trigger == UPDATES
             yield from self._close("quorum" if usual else "trigger", now)
         else:
             yield from self._save_if_enough()
             yield from self._issue(now)
+
+    def _reject_first_outlier(self, update: ClientUpdate) -> Iterator[Effect]:
+        client = self.admission.exposed_by(update, self.buffer)
+        if client is None:
+            return
+        yield from self._save_buffer()
+        yield RejectBuffer(client, "too_long")
+        self.buffer.discard()
+        self.turns.take_back(client)
+        self.turns.resting = False
+        if self.admission.residents.pop(client, None) is not None:
+            self.turns.leave_site_out(client, until_it_answers=False)
 
     def _on_failed(self, failure: ClientFailed, now: float) -> Iterator[Effect]:
         # Client 0 has the turn that makes version 0, even in a run without pooled clients.
@@ -436,16 +474,17 @@ class Coordinator:
         if reason is not None:
             yield Reject(failure.update_id, reason)
             return
+        yield from self.on_refusal(failure.client, failure.reason)
         yield RecordFailure(failure, self._is_asked(failure))
         if not failure.client.isdecimal() and failure.base_version == self.version:
-            self._resident_failed = True
+            self._attempts.has_site_failed = True
         yield from self._turn_failed(failure, failure.reason, now)
 
     def _is_asked(self, failure: ClientFailed) -> bool:
         if failure.client.isdecimal():
             return failure.update_id in self.turns.open
         newest = (failure.base_version, failure.turn - 1)
-        return newest == (self.version, self._attempt)
+        return newest == (self.version, self._attempts.number)
 
     def _turn_failed(
         self, answer: ClientFailed | ClientUpdate, why: str, now: float
@@ -465,9 +504,13 @@ class Coordinator:
             yield from self._ask_for_weights(now)
 
     def _site_failed(self, answer: ClientFailed | ClientUpdate, now: float) -> Iterator[Effect]:
-        """Do not wait for this site. A site's failure never ends a run, because people can repair
-        the site.
+        """Do not wait for this site. One site's failure never ends a run, because people can
+        repair the site.
         """
+        self.turns.site_stops(answer.client)
+        if self.phase == "running" and (why := self.admission.stalemate()):
+            yield from self._finish("failed", why, now)
+            return
         has_counted = answer.client in self.admission.residents
         may_be_gone = isinstance(answer, ClientFailed) and not has_counted
         if may_be_gone or answer.base_version == self.version:
@@ -580,8 +623,7 @@ class Coordinator:
         self.updates += len(self.buffer.closed)
         self.admission.recent.add(self.buffer.closed)
         self._selector.observe(self.version, self.buffer.closed)
-        self._attempt = self._extensions = 0
-        self._resident_failed = False
+        self._attempts = Attempts()
         self._timers.release()
         self.turns.start_version()
         self._failures.start_version()
@@ -625,6 +667,14 @@ class Coordinator:
         enough = held.updates >= self._min_updates
         return enough and guarded("trigger", self._trigger, lambda: bool(self._trigger.due(held)))
 
+    def _awaits_large_clients(self, now: float) -> bool:
+        """Decide whether a version that is due still waits. Clients in its buffer then rest."""
+        if self.pacing.is_on:
+            answered = self.buffer.held.clients
+            at_work = {c: v for c, v in self.turns.at_work(now).items() if c not in answered}
+            self.turns.resting = self.pacing.waits(self.version, at_work, len(answered))
+        return self.turns.resting
+
     def _save_if_enough(self) -> Iterator[Effect]:
         """Save the buffer when it has as many unrecorded updates as the prefetch allows. Without
         this step, the broker would not deliver any more updates.
@@ -640,8 +690,13 @@ class Coordinator:
         yield SaveBuffer(self.buffer.state, folds, self.buffer.waiting, turn, whole)
 
     def _on_deadline(self, now: float) -> Iterator[Effect]:
-        if self.turns.somebody_trains(now):
-            self._timers.await_trainings(now)
+        until = self.turns.next_end_of_work(now) if self.experiment.awaits_trainings else None
+        if self.pacing.is_on and self._is_due() and not self._awaits_large_clients(now):
+            yield from self._close("quorum", now)
+        elif until is not None:
+            # Rounds of earlier releases must repeat with the same timers.
+            is_cohort = self.experiment.participation.mode == "cohort"
+            self._timers.await_trainings(now, now if is_cohort else until)
         elif self.experiment.aggregation.on_deadline == "abort":
             text = (
                 f"only {self.buffer.size} of {self.experiment.quorum} updates had arrived at the "
@@ -652,20 +707,11 @@ class Coordinator:
             yield from self._close("deadline", now)
         else:
             self._timers.restart_deadline(now)
-            self._extensions += 1
             if self.turns.left_out and not self.turns.open:
                 # The clients for which the version waits may never come.
                 self.turns.admit_again(self.turns.left_out)
                 yield from self._issue(now)
-            # Publish again at extensions 1, 2, 4, 8, …. A mailbox may have lost the model, but must
-            # not be flooded.
-            if self._extensions & (self._extensions - 1) == 0:
-                # Sites of 0.3.0 train again for a new attempt, even if their update is already in
-                # the buffer and cannot count twice. So begin a new attempt only if necessary.
-                missing = self._resident_failed or self._extensions >= ASK_AGAIN
-                if self.buffer.size == 0 or missing:
-                    self._attempt += 1
-                self._resident_failed = False
+            if self._attempts.miss_deadline(is_buffer_empty=self.buffer.size == 0):
                 yield self._publish()
 
     def _publish(self, final: bool = False) -> Publish:
@@ -680,7 +726,7 @@ class Coordinator:
             GlobalModel(
                 run=self.run,
                 version=self.version,
-                attempt=self._attempt,
+                attempt=self._attempts.number,
                 final=final,
                 updates=self._updates_told,
                 plan=self._plan,
@@ -740,7 +786,7 @@ class Coordinator:
         return last.has_test or last.diverged is not None
 
     def _publish_last(self) -> Iterator[Effect]:
-        self._attempt += 1
+        self._attempts.number += 1
         yield self._publish(final=True)
 
     def _wait_on(self, now: float) -> Iterator[Effect]:

@@ -127,6 +127,21 @@ class SaveBuffer:
 
 
 @dataclass(frozen=True, slots=True)
+class RejectBuffer:
+    """Reject the updates of the saved open buffer after all. They are all of this client."""
+
+    client: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class RecordDeparture:
+    """Record that a site has withdrawn, so that a restart and a replay forget it too."""
+
+    site: str
+
+
+@dataclass(frozen=True, slots=True)
 class Unmask:
     """Ask the helper for the sum of the masks in a closed buffer. Accept no updates until the
     helper answers.
@@ -197,6 +212,8 @@ Effect = (
     | Reject
     | MakeVersion
     | SaveBuffer
+    | RejectBuffer
+    | RecordDeparture
     | Unmask
     | RecordFailure
     | RecordEvaluation
@@ -236,6 +253,8 @@ class Checkpoint:
     elapsed_s: float = 0.0
     #: The updates of each of the last versions, oldest first.
     recent: list[list[UpdateRecord]] = field(default_factory=list)
+    #: The first update of each of the first clients.
+    firsts: list[UpdateRecord] = field(default_factory=list)
     #: Every version with its updates, in order, for selections that learn. This iterator can be
     #: read only once.
     history: Iterable[tuple[int, list[UpdateRecord]]] = ()

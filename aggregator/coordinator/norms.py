@@ -1,49 +1,29 @@
-"""Measures the length (L2 norm) of updates. Extremely long updates may be attacks.
+"""Measures the length (L2 norm) of updates.
 
-A single valid message must not take over the model. Each group of an update's tensors has its own
-length. If clients send deltas, the length is measured over the deltas. If clients send weights, the
-length is measured over the differences between the update's values and the model's values. The
-limit is a multiple of the median length in the last versions. As long as there are fewer than
-``ENOUGH`` updates, the limit is a multiple of the length of the model's weights. Open buffers do
-not affect the limit, so neither the order of arrival nor repeated deliveries change a decision.
+Each group of an update's tensors has its own length. If clients send deltas, the length is measured
+over the deltas. If clients send weights, the length is measured over the differences between the
+update's values and the model's values.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from math import isfinite, sqrt
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.coordinator.effects import UpdateRecord
-from fluffle.aggregator.strategies.fold import Sum, blocks, squared_norm
-from fluffle.base.saved import saved
+from fluffle.aggregator.strategies.fold import blocks, squared_norm
 from fluffle.schemas import Tensors
-from fluffle.schemas.experiment import AdmissionTable
-from fluffle.schemas.tensors import LIMIT, Array, is_bounded, is_float, spec
+from fluffle.schemas.tensors import Array, is_bounded, is_float, spec
 
-#: The median covers the updates of the last ``VERSIONS`` versions. The limit uses the median only
-#: if these versions have at least ``ENOUGH`` updates.
-VERSIONS = 20
-ENOUGH = 10
-#: With fewer updates, the limit for a group is this factor times (the model's length + the square
-#: root of the group's number of values).
-_AT_FIRST = 1e6
-#: A group of tensors is always accepted if its length is below this factor times (the model's
-#: length + the square root of the group's number of values). The median length may be almost 0, so
-#: it could not be the only limit.
-_ALWAYS = 0.1
 #: The number of values in one dot product. BLAS splits longer products among threads, and this
 #: would change the sum.
 _BLOCK = 8192
 #: The number of values in one call of NumPy. These values need 1 MiB, so temporary arrays stay
 #: small.
 _AT_ONCE = 32 * _BLOCK
-#: The name of the numbers of examples. No group of tensors can have this name.
-_EXAMPLES = "/examples"
 
 
 class Measured(dict[str, Array]):
@@ -157,82 +137,6 @@ def _squared(values: Array, base: Array | None) -> float:
     return total if isfinite(total) else squared_norm(values, base)
 
 
-class Recent:
-    """The updates of the last versions. They determine the largest norm and the largest number
-    of examples that a new update may have.
-    """
-
-    SAVED = saved("_versions", "_limits", "_model_length")
-
-    def __init__(
-        self, table: AdmissionTable, versions: Iterable[Sequence[UpdateRecord]] = ()
-    ) -> None:
-        """``versions``: the updates of each version, oldest version first. Only the last
-        ``VERSIONS`` versions count.
-        """
-        self._table = table
-        #: For each version: the numbers of examples (``_EXAMPLES``) and the norms of each group.
-        self._versions: deque[dict[str, Sum]] = deque(map(_columns, versions), VERSIONS)
-        self._limits: dict[str, float] = {}
-        self._model_length: float | None = None
-
-    def add(self, folds: Sequence[UpdateRecord]) -> None:
-        """Add the updates of a new version."""
-        self._versions.append(_columns([fold for fold in folds if fold.turn > 0]))
-        self._limits.clear()
-        self._model_length = None
-
-    def most_examples(self) -> float:
-        """Returns the largest number of training examples that an update may report."""
-        most = float(self._table.max_examples)
-        factor = self._table.examples_factor
-        if factor and _EXAMPLES not in self._limits:
-            median = self._median(_EXAMPLES)
-            self._limits[_EXAMPLES] = most if median is None else min(most, factor * median)
-        return self._limits.get(_EXAMPLES, most)
-
-    def bounds(self, norms: Mapping[str, float], model: Tensors) -> bool:
-        """Returns whether the L2 norms of an update's tensors prove that all values are finite and
-        within ±``LIMIT``.
-        """
-        return self._length(model) + sum(norms.values()) < LIMIT / 2
-
-    def too_long(self, norms: Mapping[str, float], tensors: Tensors, model: Tensors) -> bool:
-        """Returns whether the L2 norm of a group of tensors is far above the norms of this group in
-        recent updates.
-        """
-        return self._table.norm_factor > 0 and any(
-            not norm <= self._limit(group, tensors, model) for group, norm in norms.items()
-        )
-
-    def _limit(self, group: str, tensors: Tensors, model: Tensors) -> float:
-        if group not in self._limits:
-            size = sum(a.size for k, a in tensors.items() if k.startswith(f"{group}/"))
-            scale = self._length(model) + sqrt(size)
-            median = self._median(group)
-            self._limits[group] = (
-                _AT_FIRST * scale
-                if median is None
-                else max(self._table.norm_factor * median, _ALWAYS * scale)
-            )
-        return self._limits[group]
-
-    def _length(self, model: Tensors) -> float:
-        if self._model_length is None:
-            floats = [array for array in model.values() if is_float(array)]
-            self._model_length = sqrt(sum([_squared(array, None) for array in floats]))
-        return self._model_length
-
-    def _median(self, name: str) -> float | None:
-        """Returns the median of a column in the last versions; None if there are too few values."""
-        known = [version[name] for version in self._versions if name in version]
-        return float(np.median(np.concatenate(known))) if sum(map(len, known)) >= ENOUGH else None
-
-
-def _columns(folds: Sequence[UpdateRecord]) -> dict[str, Sum]:
-    """Returns the updates' numbers of examples, and their norms for each group of tensors."""
-    columns: dict[str, list[float]] = {_EXAMPLES: [fold.examples for fold in folds]}
-    for fold in folds:
-        for group, norm in fold.norms.items():
-            columns.setdefault(group, []).append(norm)
-    return {name: np.array(values, np.float64) for name, values in columns.items()}
+def length_of(model: Tensors) -> float:
+    """Returns the length of a model's weights."""
+    return sqrt(sum([_squared(array, None) for array in model.values() if is_float(array)]))

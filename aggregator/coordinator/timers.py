@@ -15,8 +15,8 @@ from fluffle.schemas import Experiment
 #: has just returned.
 FINAL_WAIT_S = 60.0
 FINAL_AGAIN_S = 5.0
-#: A round that waits for its trainings stays open for this time after each update. The worker may
-#: just have taken another turn, and reports a training only after two seconds.
+#: A version that waits for its trainings stays open for this time after each update. The worker
+#: may just have taken another turn, and reports a training only after two seconds.
 QUIET_S = 5.0
 
 _NEVER = float("inf")
@@ -57,9 +57,12 @@ class Timers:
         """Begin to measure the time until the deadline of a new buffer."""
         self.deadline = now + self._experiment.deadline_s
 
-    def await_trainings(self, now: float) -> None:
-        """Keep the buffer open until a training that begins now could be reported."""
-        self.deadline = max(self.deadline, now + QUIET_S)
+    def await_trainings(self, now: float, until: float = -_NEVER) -> None:
+        """Keep the buffer open until a training that begins now could be reported.
+
+        until: no known training ends before this time. If it is hours away, few timers are enough.
+        """
+        self.deadline = max(self.deadline, now + max(QUIET_S, (until - now) / 4))
 
     def hold(self, now: float) -> None:
         """Begin to measure how long updates wait for the ledger. The time starts when the first

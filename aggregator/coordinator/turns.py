@@ -1,7 +1,7 @@
 """Knows which clients are training and which turns are overdue, and issues new turns.
 
-A turn is overdue after ``patience`` seconds. ``patience`` may change while a turn is open. If a
-round waits for its trainings, a turn is not overdue while its client is known to be training.
+A turn is overdue after ``patience`` seconds. ``patience`` may change while a turn is open. A turn
+is not overdue while its client is known to be at work.
 
 In concurrent mode, M turns are open at any time. Each client has at most one open turn. In cohort
 mode, the clients that train for a version are chosen together, and only their updates count in this
@@ -52,7 +52,7 @@ class Turns:
     SAVED = saved(
         "next", "first", "open", "left_out", "patience", "_busy", "_again", "_cohort", "_states",
         "_in_buffer", "_sampled", "_waits", "_sites_left_out", "waiting", "unfinished",
-        "_trains_until",
+        "_trains_until", "resting",
     )  # fmt: skip
 
     def __init__(
@@ -106,8 +106,12 @@ class Turns:
         self.waiting: set[str] = set()
         #: The sites that are left out, each with whether it stays so in later versions.
         self._sites_left_out: dict[str, bool] = {}
-        #: For clients with an open turn: until when they are known to be training.
+        #: For sites, and clients with an open turn: until when they are known to be at work.
         self._trains_until: dict[str, float] = {}
+        #: For each site: the newest version at the time when its present training began.
+        self._site_began: dict[str, int] = {}
+        #: Whether the clients in the buffer get no further turn until the next version.
+        self.resting = False
 
     @property
     def resume_from(self) -> int:
@@ -129,6 +133,7 @@ class Turns:
         self._in_buffer.clear()
         self.left_out.clear()
         self.waiting.clear()
+        self.resting = False
         self._sites_left_out = {site: True for site, stays in self._sites_left_out.items() if stays}
         self._waits = False
         self.first = self.next
@@ -208,6 +213,15 @@ class Turns:
             name = state_name(update.after or "", update.turn, update.base_version)
             self._states[update.client] = name
 
+    def take_back(self, client: str) -> None:
+        """Undo ``contributed`` for all updates of a client, none of which is in a version yet."""
+        self._in_buffer.discard(client)
+        self._selector.freed(client)
+        if self._cohort_mode:
+            self._cohort[client] = False
+        if self._states is not None:
+            self._states.pop(client, None)
+
     def close(self, update_id: str) -> bool:
         """End a turn because its answer has arrived. Returns False if the turn was not open."""
         entry = self.open.pop(update_id, None)
@@ -270,15 +284,28 @@ class Turns:
         return not self.open and nobody_comes and sites_answered
 
     def still_training(self, client: str, until: float) -> None:
-        """Note that a client works on its turn until this time. Only a round that waits for its
-        trainings needs to know.
-        """
-        if self._experiment.awaits_trainings and client in self._busy:
+        """Note that a pooled client works on its turn until this time."""
+        if client in self._busy:
             self._trains_until[client] = until
 
-    def somebody_trains(self, now: float) -> bool:
-        """Returns whether a client is known to work on its turn now."""
-        return any(until >= now for until in self._trains_until.values())
+    def site_trains(self, site: str, version: int, until: float) -> None:
+        """Note that a site is at work until this time. version: the newest one."""
+        self._trains_until[site] = until
+        self._site_began.setdefault(site, version)
+
+    def site_stops(self, site: str) -> None:
+        """Note that a site's training has ended."""
+        self._trains_until.pop(site, None)
+        self._site_began.pop(site, None)
+
+    def at_work(self, now: float) -> dict[str, int]:
+        """Returns the clients that are known to be at work, with the version of their start."""
+        began = {turn.client: turn.version for turn, _ in self.open.values()} | self._site_began
+        return {c: v for c, v in began.items() if self._trains_until.get(c, -NEVER) >= now}
+
+    def next_end_of_work(self, now: float) -> float | None:
+        """Returns until when all clients that are at work stay so; None if there are none."""
+        return min((until for until in self._trains_until.values() if until >= now), default=None)
 
     def overdue(self, now: float) -> list[Assignment]:
         """End the turns that have no answer at their deadline. Returns these turns as dropouts."""
@@ -329,9 +356,8 @@ class Turns:
     def _fill(self, version: int, now: float, must_wait: Callable[[str], bool]) -> list[Assignment]:
         issued: list[Assignment] = []
         able = self._experiment.task.clients - len(self.left_out)
-        taken = _InAny(
-            self._busy, self.left_out, self.waiting, self._in_buffer if self._once else ()
-        )
+        answered = self._in_buffer if self._once or self.resting else ()
+        taken = _InAny(self._busy, self.left_out, self.waiting, answered)
         while len(self.open) < min(self._concurrency, able - len(self.waiting)):
             chosen = self._choose(version, now, taken)
             if not chosen:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from fluffle.aggregator.ledger.weights import Store
 from fluffle.aggregator.strategies.base import State
-from fluffle.schemas import Tensors
+from fluffle.schemas import Tensors, UserError
 
 PREFIX = "cache/"
 
@@ -44,11 +44,19 @@ class CacheFiles:
         self._written = _entries(state)
 
 
-def read_entries(store: Store, names: Iterable[str]) -> State:
-    """Returns the clients' arrays from these files, read-only."""
+def read_entries(store: Store, names: Iterable[str], version: int) -> State:
+    """Returns the clients' arrays from these files, read-only. Raises: UserError."""
     state: State = {}
     for name in names:
-        for key, array in store.read(name).items():
+        try:
+            arrays = store.read(name)
+        except UserError as error:
+            raise UserError(
+                f"{error}. The file has what the strategy remembers of one client. Restore it from "
+                f"a backup, or begin a new run from this run's model: fluffle rollback "
+                f"{store.folder.parent} --version {version} --out NEW_FOLDER"
+            ) from error
+        for key, array in arrays.items():
             array.flags.writeable = False
             state[key] = array
     return state

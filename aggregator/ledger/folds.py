@@ -74,6 +74,23 @@ def version_folds(db: sqlite3.Connection, version: int) -> list[UpdateRecord]:
     return _select(db, where, version)
 
 
+def first_folds(db: sqlite3.Connection, clients: int) -> list[UpdateRecord]:
+    """Returns the first update of each of the first clients. Clients of one version are in the
+    order of their numbers.
+    """
+    firsts = "SELECT MIN(rowid) FROM updates WHERE version > 0 GROUP BY client"
+    order = "ORDER BY version, LENGTH(client), client LIMIT ?"
+    return _select(db, f"rowid IN ({firsts}) {order}", clients)
+
+
+def delete_buffered(db: sqlite3.Connection) -> None:
+    """Delete the records of the open buffer."""
+    buffered = "SELECT update_id FROM updates WHERE disposition = 'buffered'"
+    db.execute(_OPTIONAL_TABLE)
+    for table in ("optional_facts", "kept", "updates"):
+        db.execute(f"DELETE FROM {table} WHERE update_id IN ({buffered})")
+
+
 def _select(db: sqlite3.Connection, where: str, *parameters: object) -> list[UpdateRecord]:
     """The records have no optional facts, because no decision depends on these."""
     columns = ", ".join(COLUMNS.values())

@@ -14,10 +14,15 @@ from typing import Any
 from pydantic import ValidationError
 
 from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
-from fluffle.aggregator.coordinator.norms import VERSIONS
+from fluffle.aggregator.coordinator.outliers import FIRSTS, VERSIONS
 from fluffle.aggregator.coordinator.site_means import REMEMBERED
 from fluffle.aggregator.ledger.client_cache import read_entries
-from fluffle.aggregator.ledger.folds import buffered_folds, optional_facts, version_folds
+from fluffle.aggregator.ledger.folds import (
+    buffered_folds,
+    first_folds,
+    optional_facts,
+    version_folds,
+)
 from fluffle.aggregator.ledger.schema import SCHEMA, migrate, schema_of
 from fluffle.aggregator.ledger.site_results import (
     SiteResult,
@@ -226,7 +231,7 @@ class LedgerReader:
         return version, file
 
     def departures(self) -> dict[int, list[str]]:
-        """Returns the sites that were removed from the run, by the last version before."""
+        """Returns the sites that were removed or have withdrawn, by the last version before."""
         stored = json.loads(self.meta.get("departures", "{}"))
         return {int(version): sites for version, sites in stored.items()}
 
@@ -252,7 +257,8 @@ class LedgerReader:
         if not rows:
             return checkpoint
         ((checkpoint.version, file),) = rows
-        checkpoint.state = self.store.read(file) | read_entries(self.store, self.cache_files())
+        checkpoint.state = self.store.read(file)
+        checkpoint.state |= read_entries(self.store, self.cache_files(), checkpoint.version)
         if meta.get("buffer_file"):
             saved = self.store.read(meta["buffer_file"])
             is_whole = any(key.startswith("model/") for key in saved)  # see ``SaveBuffer.whole``
@@ -263,6 +269,7 @@ class LedgerReader:
         checkpoint.buffered = buffered_folds(self._db)
         recent = range(max(1, checkpoint.version - VERSIONS + 1), checkpoint.version + 1)
         checkpoint.recent = [version_folds(self._db, version) for version in recent]
+        checkpoint.firsts = first_folds(self._db, FIRSTS)
         for (body,) in self.query("SELECT body FROM waiting ORDER BY rowid"):
             update = decode(body)
             assert isinstance(update, ClientUpdate)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 
+from fluffle.aggregator.strategies.balanced import BalancedParameters
 from fluffle.schemas import Experiment
 from fluffle.schemas.table import MayChange
 from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
@@ -101,6 +102,8 @@ def aggregation_as_begun(
         return earlier.model_validate({**keys, "strategy": before.strategy})
     if before.strategy != table.strategy:
         return table
+    if isinstance(before, BalancedParameters) and "formula" not in table.model_fields_set:
+        table = table.model_copy(update={"formula": before.formula})
     for key in _RULES:
         value = getattr(before, key, None)
         if value is not None and getattr(table, key, None) is None:

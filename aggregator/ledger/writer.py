@@ -20,7 +20,7 @@ from fluffle.aggregator.coordinator.effects import Checkpoint, MakeVersion, Save
 from fluffle.aggregator.ledger.archive import Archive, Place
 from fluffle.aggregator.ledger.client_cache import PREFIX, CacheFiles
 from fluffle.aggregator.ledger.facts.sums import Traffic
-from fluffle.aggregator.ledger.folds import insert_folds
+from fluffle.aggregator.ledger.folds import delete_buffered, insert_folds
 from fluffle.aggregator.ledger.older import OlderVersions, keeps_older
 from fluffle.aggregator.ledger.recorder import Replicates
 from fluffle.aggregator.ledger.retention import needed_files, new_best
@@ -215,6 +215,30 @@ class Ledger(RunEntry):
             )
             if traffic is not None and not again:
                 self._add_traffic(reason, traffic)
+
+    def reject_buffer(self, reason: str, sender: str) -> None:
+        """Turn the saved updates of the open buffer into rejected messages."""
+        file = self.meta.get("buffer_file")
+        buffered = "SELECT update_id, bytes_up, bytes_down FROM updates WHERE disposition = ?"
+        self._has_rejected = True
+        with self._transaction():
+            for update_id, bytes_up, bytes_down in self.query(buffered, "buffered"):
+                self._db.execute(
+                    "INSERT OR IGNORE INTO rejections"
+                    " (message_sha256, message_id, reason, times, at, sender)"
+                    " VALUES (?, ?, ?, 1, ?, ?)",
+                    (f"held:{update_id}", update_id, reason, time.time(), sender),
+                )
+                self._add_traffic(reason, Traffic(1, bytes_up, bytes_down))
+            delete_buffered(self._db)
+            self._set(buffer_file="")
+        if file:
+            self.store.discard(file)
+
+    def record_departure(self, site: str) -> None:
+        """Record that a site has withdrawn."""
+        with self._transaction():
+            self._note_departures({site})
 
     def reason_rejected(self, message_id: str, message_sha256: Callable[[], str]) -> str | None:
         """If this message was rejected before, returns the reason; otherwise None. The message's

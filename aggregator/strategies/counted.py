@@ -12,7 +12,6 @@ from operator import attrgetter
 from statistics import fmean
 from typing import NamedTuple
 
-from fluffle.aggregator.strategies.balanced import SILENCE
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.aggregator.strategies.paced import MAX_GAIN, Pace, PacedKeys
 from fluffle.aggregator.strategies.staleness import StalenessParameters, constant
@@ -58,21 +57,18 @@ def weights_of(
 
 
 def _remembered(updates: Sequence[Counted], is_balanced: bool) -> dict[str, float]:
-    """A remembered delta counts in every version. Only balanced weighs and forgets deltas."""
+    """A remembered delta counts in every version. Only balanced weighs by examples."""
     end = updates[-1].version + 1
     by_client: defaultdict[str, list[Counted]] = defaultdict(list)
     for update in updates:
         by_client[update.client].append(update)
     if not is_balanced:
         return {client: end - own[0].version for client, own in by_client.items()}
-    usual = len(by_client) * end / len(updates)
     all_examples = sum(own[-1].examples for own in by_client.values())
     weights = {}
     for client, own in by_client.items():
         first, last = own[0], own[-1]
-        period = max(usual, last.staleness + 1, (last.version - first.version) / len(own))
-        forgotten = min(end, last.version + SILENCE * period)
-        versions = max(0.0, forgotten - max(first.version, (1 - _DECISIVE) * end))
+        versions = end - max(first.version, (1 - _DECISIVE) * end)
         weights[client] = last.examples * versions
         is_rare = _RARE * len(own) < len(updates) / len(by_client)
         if is_rare and last.examples >= _LARGE * all_examples:

@@ -8,15 +8,16 @@ server/gone/<entry>   a site that has left the run, until the next version forge
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import astuple, dataclass, field
+from dataclasses import dataclass, field
 
 import numpy as np
 
-from fluffle.aggregator.strategies.base import State, model_of
+from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.fold import Sum, cast_like
 from fluffle.aggregator.strategies.operations import entry_of, is_exact
 from fluffle.aggregator.strategies.trail import WATCHED_VALUES
 from fluffle.schemas import ClientUpdate, Tensors
+from fluffle.schemas.tensors import model_groups
 
 #: The size of an entry's two samples.
 SAMPLE_BYTES = 2 * 8 * WATCHED_VALUES
@@ -36,13 +37,10 @@ class Note:
     #: 0 if the client is forgotten.
     examples: float
     staleness: float
-    #: The first version with this update, and the sum of all steps before this version.
-    version: float
-    progress: float
-    #: The usual number of versions between two updates of the client.
-    period: float
     #: The L2 norm of the delta.
     length: float
+    #: Only for the formula in ``earlier``.
+    timing: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +55,9 @@ class LastDelta:
 
     def state(self, entry: str) -> State:
         """Returns the entry as arrays of a strategy's state."""
-        arrays = {_NOTE: np.array(astuple(self.note)), _DELTA: self.sample, _BASE: self.base}
+        note = self.note
+        numbers = np.array([note.examples, note.staleness, *note.timing, note.length])
+        arrays = {_NOTE: numbers, _DELTA: self.sample, _BASE: self.base}
         return {f"{_CACHE}{entry}/{key}": a for key, a in (self.tensors | arrays).items()}
 
 
@@ -75,7 +75,8 @@ def last_deltas(state: State) -> dict[str, LastDelta]:
     """Returns the entries of all clients that have counted."""
     found = {}
     for entry, arrays in _by_entry(state, _CACHE).items():
-        note = Note(*arrays.pop(_NOTE).tolist())
+        examples, staleness, *timing, length = arrays.pop(_NOTE).tolist()
+        note = Note(examples, staleness, length, tuple(timing))
         sample = np.asarray(arrays.pop(_DELTA), np.float64)
         base = np.asarray(arrays.pop(_BASE), np.float64)
         found[entry] = LastDelta(note, arrays, sample, base)
@@ -100,8 +101,7 @@ def add_new(state: State, update: ClientUpdate, staleness: int) -> State:
     """Add an update to the open buffer. Integers and booleans come from the newest update."""
     prefix = f"{_NEW}{entry_of(update.client)}/"
     updates = 1.0 + (float(state[prefix + _NOTE][-1]) if prefix + _NOTE in state else 0.0)
-    for key in model_of(state):
-        array = update.tensors[key]
+    for key, array in model_groups(update.tensors).items():
         if updates == 1 or is_exact(key, array):
             state[prefix + key] = array.copy()  # a view would keep the whole message in memory
         else:
@@ -122,10 +122,8 @@ def new_deltas(state: State) -> dict[str, NewDelta]:
 
 
 def with_gone(state: State, sites: Iterable[str]) -> State:
-    """Returns a state whose next version forgets those of these sites that it remembers."""
-    known = _by_entry(state, _CACHE).keys() | _by_entry(state, _NEW).keys()
-    entries = known & set(map(entry_of, sites))
-    return state | {_GONE + entry: np.array(True) for entry in entries}
+    """Returns a state whose next version forgets these sites."""
+    return state | {_GONE + entry_of(site): np.array(True) for site in sites}
 
 
 def take_gone(state: State) -> set[str]:

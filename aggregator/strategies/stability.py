@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 
+from fluffle.aggregator.strategies.balanced import BalancedParameters
 from fluffle.schemas import Experiment
 
 _log = logging.getLogger(__name__)
@@ -19,6 +20,7 @@ MAX_STEPS = 2.0
 MAX_STEPS_WITH_DEVICES = 2.5
 #: Staler updates are not added up, so that a million clients need no million terms.
 _MAX_STALENESS = 1000
+_SWINGS_FROM = 20
 
 
 def instability(experiment: Experiment, at_once: int) -> str | None:
@@ -28,6 +30,11 @@ def instability(experiment: Experiment, at_once: int) -> str | None:
     table = experiment.aggregation
     if experiment.participation.mode == "cohort" or not table.has_quorum:
         return None
+    if isinstance(table, BalancedParameters) and table.formula == 1 and at_once >= _SWINGS_FROM:
+        return (
+            f"With {at_once} clients at the same time, the model can swing, because this run has "
+            "aggregation.formula = 1, as in release 0.4.0. Repeat the run in a new folder."
+        )
     steps = _steps(experiment, at_once, experiment.quorum)
     if steps < _limit(experiment) or at_once <= experiment.quorum:
         return None

@@ -86,13 +86,15 @@ class Trail:
         """Returns the factor for a gain: above 1 if the last two laps have about the same
         direction, and below 1 if the model has turned.
         """
+        cosine = self.cosine(lap_versions)
+        return 1.0 if cosine is None else 1 + (cosine - STRAIGHT) / 2
+
+    def cosine(self, lap_versions: float) -> float | None:
+        """Returns the cosine between the last two laps; None if one of them has no direction."""
         lap = self.way_since(lap_versions)
         earlier_lap = self.way_since(2 * lap_versions) - lap
         lengths = math.sqrt(dot(lap, lap)) * math.sqrt(dot(earlier_lap, earlier_lap))
-        if not 0 < lengths < math.inf:
-            return 1.0
-        cosine = dot(lap, earlier_lap) / lengths
-        return 1 + (cosine - STRAIGHT) / 2
+        return dot(lap, earlier_lap) / lengths if 0 < lengths < math.inf else None
 
 
 def part_ahead(delta: Sum, way: Sum) -> float:

@@ -69,8 +69,8 @@ class AggregationTable(Table):
     #: number of examples that closes the buffer.
     trigger_parameters: KeywordArguments | None = None
     #: The buffer closes this many seconds after the last version, even if the quorum is not
-    #: reached. If a run with cohorts does not set this key, a round also waits for all clients that
-    #: are still training.
+    #: reached. Without this key, a version also waits for clients that are still at work: in
+    #: cohorts, with [privacy], and with balanced or paced.
     deadline_s: Positive | None = DEADLINE_S
     #: What to do if the deadline passes before the quorum is reached. step: make a version if at
     #: least min_updates updates have arrived, else extend. extend: wait for another deadline.
@@ -188,14 +188,23 @@ def with_defaults(document: Mapping[str, Any]) -> Mapping[str, Any]:
     else:
         is_cohort = getattr(participation, "mode", None) == "cohort"
     if isinstance(table, AggregationTable):
-        if is_cohort and "deadline_s" not in table.model_fields_set:
+        awaits = is_cohort or _awaits_trainings(document, dict(table))
+        if awaits and "deadline_s" not in table.model_fields_set:
             table = table.model_copy(update={"deadline_s": None})
     elif isinstance(table, Mapping):
-        if is_cohort:
-            table = {"deadline_s": None, **table}
         if "strategy" not in table and (name := _default_strategy(document, is_cohort)) != DEFAULT:
             table = {"strategy": name, **table}
+        if is_cohort or _awaits_trainings(document, table):
+            table = {"deadline_s": None, **table}
     return {**document, "aggregation": table}
+
+
+def _awaits_trainings(document: Mapping[str, Any], table: Mapping[str, Any]) -> bool:
+    """Returns whether an asynchronous run has no key that gives the deadline a part to play."""
+    if (table.get("trigger", "updates"), table.get("on_deadline", "step")) != ("updates", "step"):
+        return False
+    is_private = document.get("privacy") is not None
+    return is_private or table.get("strategy", DEFAULT) in ("balanced", "paced")
 
 
 def _default_strategy(document: Mapping[str, Any], is_cohort: bool) -> str:

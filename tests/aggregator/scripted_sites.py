@@ -11,7 +11,7 @@ from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
-from fluffle.schemas import ClientUpdate, Evaluation, Tensors
+from fluffle.schemas import ClientUpdate, Evaluation, Event, Tensors
 from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.messages import resident_update_id
 from tests.aggregator.scripted import MODEL, Federation, noise
@@ -48,21 +48,37 @@ class SiteFederation(Federation):
         assert self.service.coordinator is not None
         return self.service.coordinator
 
-    def train(self, site: str) -> None:
-        """The site sends an update for the newest version."""
-        base = self.coordinator.version
+    def train(
+        self,
+        site: str,
+        factor: float = 1,
+        base: int | None = None,
+        examples: int = 50,
+        attempt: int = 0,
+        **headers: int,
+    ) -> None:
+        """The site sends an update, by default for the newest version."""
+        base = self.coordinator.version if base is None else base
         update = ClientUpdate(
             run=self.coordinator.run,
-            update_id=resident_update_id("run", site, base, 0),
+            update_id=resident_update_id("run", site, base, attempt),
             client=site,
-            turn=1,
+            turn=attempt + 1,
             base_version=base,
             worker=site,
             sends=self.sends,
-            examples=50,
-            tensors=noise(self.shapes[False], base),
+            examples=examples,
+            tensors={
+                k: a * factor if k.startswith("trainable/") else a
+                for k, a in noise(self.shapes[False], base).items()
+            },
         )
-        self.worker.submit(Envelope.of(update))
+        self.worker.submit(Envelope.of(update, headers))
+        self.settle()
+
+    def tell(self, site: str, kind: str, reason: str | None = None) -> None:
+        event = Event(run=self.coordinator.run, kind=kind, worker=site, client=site, reason=reason)
+        self.worker.emit(Envelope.of(event))
         self.settle()
 
     def share(self, site: str, version: int | None = None, **metrics: float) -> None:

@@ -98,11 +98,23 @@ def test_the_model_ends_at_the_pooled_optimum_when_speeds_differ_a_hundredfold(s
         assert distance(path(Paced(4, 3), sites, 6000)[-1], best) > 0.1 * np.linalg.norm(best)
 
 
-def test_the_delta_of_a_silent_site_stops_pulling():
+def test_a_silent_site_keeps_its_weight():
     sites = [Site(0, 50, 1), Site(1, 50, 2), Site(2, 50, 3), Site(3, 500, 10)]
     sites[-1].silent_from = 1000
-    assert distance(path(balanced(4), sites, 1000)[-1], optimum(sites)) < 0.02
-    assert distance(path(balanced(4), sites, 1200)[-1], optimum(sites[:-1])) < 0.02
+    assert distance(path(balanced(4), sites, 1200)[-1], optimum(sites)) < 0.02
+
+
+@pytest.mark.parametrize("clients", [4, 6, 15, 40])
+@pytest.mark.parametrize("part", [0.3, 1.0, 1.5])
+def test_the_step_is_stable_on_a_quadratic_with_equal_delays(clients, part):
+    """The clients' optima lie far apart, so no delta is ever used up, and a_i cannot help."""
+    optima = np.random.default_rng(0).normal(0, 100, (clients, FEATURES))
+    optima += 1 - optima.mean(0)
+    sites = [Site(number, 10, 1) for number in range(clients)]
+    for site, own in zip(sites, optima, strict=True):
+        site.delta = lambda w, own=own: part * (own - w)
+    errors = distance(path(balanced(clients), sites, 60), 1)
+    assert errors[-clients:].max() < 0.05 * errors.max()
 
 
 @pytest.mark.parametrize("bad", range(4))

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.coordinator import ASK_AGAIN
+from fluffle.aggregator.coordinator.attempts import ASK_AGAIN
 from fluffle.aggregator.coordinator.effects import (
     Assign,
     Duplicate,

@@ -33,7 +33,7 @@ def test_an_empty_file_is_mnist_with_ten_clients_and_a_quorum_of_three() -> None
     assert (experiment.experiment.seed, experiment.experiment.versions) == (42, 100)
     assert (experiment.concurrency, experiment.quorum) == (10, 3)
     assert experiment.aggregation.strategy == "balanced"
-    assert experiment.aggregation.deadline_s == 10
+    assert (experiment.deadline_s, experiment.awaits_trainings) == (10, True)
 
 
 @pytest.mark.parametrize(
@@ -262,4 +262,4 @@ def test_an_experiment_imports_only_its_own_strategy() -> None:
         "print(sum(name.startswith('fluffle.aggregator') for name in sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert 0 < int(done.stdout) < 15
+    assert 0 < int(done.stdout) < 20

@@ -70,10 +70,30 @@ def test_a_run_says_that_a_client_counts_too_little(tmp_path, capsys, settings, 
 
 def test_a_run_says_that_it_ends_before_the_slow_client_has_had_its_effect(tmp_path):
     with pytest.warns(UserWarning, match="Client 0 has 83%.*increase experiment.versions"):
-        simulate(tmp_path)
+        simulate(tmp_path, quorum=3)
 
 
-def test_a_run_names_a_large_client_that_it_has_forgotten(tmp_path):
+@pytest.mark.filterwarnings("error")
+def test_with_no_key_the_large_client_has_its_effect_in_seconds_as_in_hours(tmp_path):
+    seconds, hours = (
+        simulate(tmp_path / str(unit), devices={"seconds_per_example": unit / 128})
+        for unit in (1, 4096)
+    )
+    assert seconds.summary["loss"] < 0.03**2
+    assert hours.summary["weights_sha256"] == seconds.summary["weights_sha256"]
+    assert hours.summary["dropouts"] == 0
+    assert hours.verify()
+
+
+def test_a_run_whose_fast_clients_have_rested_continues_as_if_it_had_never_ended(tmp_path):
+    simulate(tmp_path / "run", versions=20)
+    for name, limits in {"a": {"versions": 40}, "b": {"versions": 1000, "max_minutes": 2}}.items():
+        whole = simulate(tmp_path / name, **limits)
+        continued = simulate(tmp_path / "run", **limits)
+        assert continued.summary["weights_sha256"] == whole.summary["weights_sha256"]
+
+
+def test_a_large_client_that_never_returns_is_named_and_keeps_its_weight(tmp_path):
     class Leaves(Mean):
         turns = 0
 
@@ -83,8 +103,24 @@ def test_a_run_names_a_large_client_that_it_has_forgotten(tmp_path):
                 raise OSError("the line is down")
             return super().train(weights, client, rng, state)
 
-    with pytest.warns(UserWarning, match="83% of the examples, but about 0%"):
-        simulate(tmp_path, Leaves, devices=None, slots=1)
+    with pytest.warns(UserWarning, match="failed: client 0"):
+        assert simulate(tmp_path, Leaves, devices=None, slots=1).summary["loss"] < 0.03**2
+
+
+@pytest.mark.parametrize("keys", [{}, ROUNDS, {"keep_state": True}], ids=str)
+def test_a_broken_client_is_kept_out_even_if_it_is_by_far_the_fastest(tmp_path, keys):
+    class Broken(Mean):
+        def client_indices(self, client):
+            return np.arange(10) if client == "3" else super().client_indices(client)
+
+        def train(self, weights, client, rng, state):
+            trained, *facts = super().train(weights, client, rng, state)
+            return ({"mean": np.full(1, 1e4)} if client == "3" else trained), *facts
+
+    with pytest.warns(UserWarning, match="client 3 .*never counted.*too_long"):
+        run = simulate(tmp_path, Broken, versions=40, keep_updates=True, **keys)
+    assert run.summary["loss"] < 0.1**2
+    assert run.verify(replay=True)
 
 
 def test_a_round_waits_for_a_client_that_is_still_training(tmp_path):

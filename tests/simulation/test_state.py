@@ -41,12 +41,15 @@ NOT_SAVED = {
     "Coordinator": """experiment run _listens _min_updates _plan _secure _site_means _strategy
         _trigger _is_shortened""",
     "Buffer": "expected _in_client_order _masked _quorum _strategy _summing _together",
-    "Turns": "_cohort_mode _concurrency _experiment _once _run _sampling_key _selector",
+    "Turns": """_site_began
+        _cohort_mode _concurrency _experiment _once _run _sampling_key _selector""",
     "Patience": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
-    "UpdateAdmission": "rules _any_extras _widens _takes_submodels _measures",
-    "Recent": "_table",
+    "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures _compares_in_buffer
+        _too_long""",
+    "Recent": "_table _medians _scales",
+    "Pacing": "_allowance _experiment",
     "Stopping": "_table",
     "Timers": "hold_s _experiment",
     "Failures": "_tries",
@@ -123,7 +126,7 @@ def test_a_run_that_stops_and_crashes_everywhere_is_the_run_that_never_did(
 
 
 def saved_attributes(part: Any) -> list[str]:
-    return [name for name in getattr(part, "SAVED", {}).values() if name]
+    return [name.split(".")[0] for name in getattr(part, "SAVED", {}).values() if name]
 
 
 def test_every_attribute_is_saved_or_known_to_need_no_saving(here: Path) -> None:

@@ -39,6 +39,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -61,6 +62,7 @@ from fluffle.schemas.facts import HEADER
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.site_metrics import site_of
+from fluffle.schemas.studies import RATIONED
 from fluffle.schemas.tables.steps import Clip
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
@@ -433,6 +435,9 @@ class Gate:
             rho, leaving = self._judge_update(message)
             if leaving is not message:
                 envelope = Envelope.of(leaving)
+            approval = self.choice.approval if self.choice else None
+            if self._policy.privacy is not None or (approval and approval.trainings):
+                envelope = replace(envelope, headers={**envelope.headers, RATIONED: 1})
         elif isinstance(message, Evaluation) and site_of(message.worker) is not None:
             envelope = Envelope.of(self._judge_evaluation(message))
         elif not isinstance(message, ClientFailed):

@@ -85,8 +85,8 @@ def _advice(experiment: Experiment, remembers: bool) -> str:
         return f"This estimate assumes that {name} weighs each update by its examples."
     if table.strategy == "balanced" and remembers:
         return (
-            "A client is forgotten while it is silent, and a slow one must answer about ten times. "
-            "If the client is only slow, increase experiment.versions."
+            "A client must answer about ten times. If this one is only slow, increase "
+            "experiment.versions."
         )
     if table.strategy == "balanced" and experiment.participation.mode != "cohort":
         return (

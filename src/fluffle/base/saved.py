@@ -15,6 +15,6 @@ def saved(*names: str, **renamed: str | None) -> Saved:
     checkpoint is older than a name, the attribute keeps the value that ``__init__`` has given it.
 
     names: stored names that are also the names of their attributes.
-    renamed: the other stored names, each with its attribute of today.
+    renamed: the other stored names, each with its attribute of today, such as "part.number".
     """
     return {name: name for name in names} | renamed

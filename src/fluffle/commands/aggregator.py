@@ -65,6 +65,7 @@ def aggregator(
     from fluffle.config.task_defaults import warn_of_unset_keys
     from fluffle.helper.service import check_helper_key
     from fluffle.monitor.metrics import AggregatorMetrics
+    from fluffle.monitor.participation import participation_warnings
     from fluffle.monitor.tracking import tracked, trackers
     from fluffle.results.model import last_stage
     from fluffle.results.run_folders import check_folder, read_summary
@@ -119,6 +120,9 @@ def aggregator(
         try:
             with stopping(service.stop), tracked(service, followed):
                 outcome = service.run()
+            # With --stay, the process may never come to its summary.
+            for line in participation_warnings(read_summary(out, 0.0)):
+                _log.warning("%s", line)
             if stay and outcome != "stopped":
                 wait_for_signal(outcome)
             elif outcome in ("finished", "aborted"):

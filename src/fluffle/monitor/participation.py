@@ -24,6 +24,7 @@ def participation_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         *failed_client_rows(summary.get("failed_clients") or [], always_failed),
         *_absent_client_rows([one for one in absent if one["reason"] != FAILED]),
         *([("weights", str(Imbalance(**imbalance)))] if imbalance else []),
+        *_long_update_rows(summary.get("long_updates") or {}),
     ]
 
 
@@ -41,6 +42,12 @@ def participation_warnings(summary: Mapping[str, Any]) -> list[str]:
         else:
             warnings[-1] += f"; {line}"
     return warnings
+
+
+def _long_update_rows(factors: Mapping[str, float]) -> list[tuple[str, str]]:
+    named = ", ".join(f"client {client} ({factor:,.0f} ×)" for client, factor in factors.items())
+    line = f"always far longer than the others': {named}. Check the units and labels there."
+    return [("long updates", line)] if factors else []
 
 
 def _absent_client_rows(absent: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:

@@ -64,6 +64,8 @@ class About(BaseModel):
     wall_s: float
     #: An attribute in which a user's class keeps state (``own_state``).
     own_state: str | None = None
+    #: Whether a version has waited for a large client (``pacing``).
+    has_waited: bool = False
 
 
 class Checkpoint:

@@ -127,13 +127,13 @@ class Clients:
         submit: Callable[[Message], None],
         lost: Callable[[str, int, int], None],
         meanwhile: Callable[[], None],
-        at_work: Callable[[str, float], None],
+        at_work: Callable[[str, float, int], None],
     ) -> None:
         """patience_s: an assignment expires after this time in its queue.
         lost: a function that is called for each turn without an update, with the reason, and with
             the numbers of bytes that the client sent and received.
         meanwhile: a function that is called before the run waits for a training.
-        at_work: a function that is told until when a client works on its turn.
+        at_work: is told until when a client works on its turn, and its examples or 0.
         """
         self._events = events
         self._pool = trainings.pool
@@ -317,7 +317,7 @@ class Clients:
             examples=examples,
             at=turn.at,
         )
-        self._tell_end(client, outcome)
+        self._tell_end(client, outcome, examples)
         self._log.note("start", client=client, turn=number, version=model.version)
 
     def _as_received(self, model: GlobalModel) -> GlobalModel:
@@ -381,9 +381,9 @@ class Clients:
             )
             self._tell_end(turn.assignment.client, outcome)
 
-    def _tell_end(self, client: str, outcome: DeviceOutcome) -> None:
+    def _tell_end(self, client: str, outcome: DeviceOutcome, examples: int = 0) -> None:
         # The answer's time is a sum in another order, so it can be later by a rounding error.
-        self._at_work(client, self._free_at[client] - outcome.pause_s + 1e-6)
+        self._at_work(client, self._free_at[client] - outcome.pause_s + 1e-6, examples)
 
     def _answer(self, turn: InFlight, step: Submit | Report) -> None:
         answer: ClientUpdate | ClientFailed

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from fluffle.aggregator.coordinator.pacing import allowance
 from fluffle.aggregator.ledger.damage import blamed, is_torn
 from fluffle.aggregator.ledger.disk import writing
 from fluffle.aggregator.ledger.facts.privacy import noise_of
@@ -115,6 +116,9 @@ def _check_fits(checkpoint: Checkpoint, run: RunContext, meta: dict[str, str]) -
         raise Unusable(f"{key} has changed")
     if Plan.of(checkpoint.experiment, "delta") != Plan.of(experiment, "delta"):
         raise Unusable("the clients' training depends on the changed limits")
+    before, now = allowance(checkpoint.experiment), allowance(experiment)
+    if now < before or (now > before and checkpoint.about.has_waited):
+        raise Unusable("how long fast clients wait for slow ones depends on experiment.versions")
     if experiment.privacy is not None and column_of(experiment, run.code) != noise_of(meta)[1]:
         raise Unusable("the noise of privacy.mechanism depends on experiment.versions")
 

@@ -11,6 +11,7 @@ another name.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import attrgetter
 from typing import Any
 
 from fluffle.aggregator.coordinator.admission import UpdateAdmission
@@ -18,7 +19,8 @@ from fluffle.aggregator.coordinator.buffer import Buffer
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.failures import Failures
-from fluffle.aggregator.coordinator.norms import Recent
+from fluffle.aggregator.coordinator.outliers import Recent
+from fluffle.aggregator.coordinator.pacing import Pacing
 from fluffle.aggregator.coordinator.patience import Patience
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.stopping import Stopping
@@ -59,6 +61,7 @@ PARTS: Mapping[str, type] = {
     "Selector": Selector,
     "UpdateAdmission": UpdateAdmission,
     "Recent": Recent,
+    "Pacing": Pacing,
     "Stopping": Stopping,
     "Timers": Timers,
     "Failures": Failures,
@@ -95,21 +98,23 @@ def knows(stored: Mapping[str, list[str]]) -> bool:
 
 def state_of(part: Any) -> dict[str, Any]:
     """Returns the values of a part by their stored names. Copies nothing."""
-    values = {name: getattr(part, attribute) for name, attribute in part.SAVED.items() if attribute}
+    values = {name: attrgetter(path)(part) for name, path in part.SAVED.items() if path}
     return {name: state_of(value) if _is_part(value) else value for name, value in values.items()}
 
 
 def put_back(part: Any, state: Mapping[str, Any]) -> None:
     """Give a part the values that ``state_of`` has returned for its predecessor."""
     for name, value in state.items():
-        attribute = part.SAVED[name]
-        if attribute is None:
+        path = part.SAVED[name]
+        if path is None:
             continue
-        present = getattr(part, attribute)
+        inner, _, attribute = path.rpartition(".")
+        owner = getattr(part, inner) if inner else part
+        present = getattr(owner, attribute)
         if _is_part(present):
             put_back(present, value)
         else:
-            setattr(part, attribute, value)
+            setattr(owner, attribute, value)
 
 
 def _is_part(value: Any) -> bool:

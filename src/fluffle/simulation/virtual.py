@@ -237,9 +237,12 @@ class VirtualRun:
         if self.service.coordinator is not None:
             self.service.coordinator.buffer.sum_up()
 
-    def _at_work(self, client: str, until: float) -> None:
-        if self.service.coordinator is not None:
-            self.service.coordinator.turns.still_training(client, until)
+    def _at_work(self, client: str, until: float, examples: int) -> None:
+        coordinator = self.service.coordinator
+        if coordinator is not None and coordinator.experiment.awaits_trainings:
+            coordinator.on_work(client, until)
+            if examples:
+                coordinator.pacing.note_examples(client, examples)
 
     def _pump(self) -> bool:
         """Let the services do one step of their work. Returns False if nothing is due."""
@@ -294,6 +297,7 @@ class VirtualRun:
             virtual_s=self.clock.now,
             wall_s=self.earlier_s + began - self._started,
             own_state=self._own_state.changed_attribute(),
+            has_waited=coordinator.pacing.has_waited,
         )
         constants = coordinator.run, coordinator.plan
         try:

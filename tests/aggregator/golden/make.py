@@ -467,6 +467,44 @@ def on_trail(trail, version):
 
 
 def balanced(table, model, buffer, memory):
+    """x <- x + eta sum_i p_i a_i Delta_i + sum_buffer c_i (a_i Delta_i - a'_i Delta'_i)"""
+    if table.get("formula", 1) == 1:
+        return balanced_of_0_4(table, model, buffer, memory)
+    keys = [key for key in model if key.startswith("trainable/")]
+    x = [v for key in keys for v in model[key]]
+    trail, last = memory.setdefault("trail", {}), memory.setdefault("last", {})
+    t = len(trail)
+    trail[t] = x
+    earlier = dict(last)
+    last |= {u["client"]: {**u, "base": on_trail(trail, t - u["staleness"])} for u in buffer}
+    n = sum(u["examples"] for u in last.values())
+
+    def ahead(u):
+        delta = [d for key in keys for d in u["sent"][key]]
+        gone = sum((a - b) * d for a, b, d in zip(x, u["base"], delta, strict=True))
+        return min(1, max(0, 1 - gone / sum(d * d for d in delta)))
+
+    def age(u):
+        period = max(u["staleness"] + 1, len(last) / len(buffer))
+        return max(u["staleness"] + (period + 1) / 2, CLIENTS / len(buffer))
+
+    delay = sum(u["examples"] / n * age(u) ** 0.5 for u in last.values()) ** 2
+    first, second = (on_trail(trail, t - laps * delay) for laps in (2, 1))
+    gain = 2
+    if first != second:
+        a, b = math.dist(first, second), math.dist(second, x)
+        gain = 1 + 2 * max(0, (math.dist(first, x) ** 2 - a * a - b * b) / (2 * a * b)) ** 3
+    eta = min(1, gain / delay)
+    terms = [(eta * u["examples"] / n * ahead(u), u) for u in last.values()]
+    for new in (last[u["client"]] for u in buffer):
+        c = len(last) / CLIENTS * new["examples"] / n * (1 - eta) / 2
+        terms.append((c * ahead(new), new))
+        if old := earlier.get(new["client"]):
+            terms.append((-c * ahead(old), old))
+    return moved(table, model, list(last.values()), terms)
+
+
+def balanced_of_0_4(table, model, buffer, memory):
     """x <- x + eta sum_i p_i a_i Delta_i + sum_buffer c_i (a_i Delta_i - a'_i Delta'_i), in a story
     whose clients answer in turn, with deltas of usual lengths.
     """
@@ -517,6 +555,10 @@ def balanced(table, model, buffer, memory):
     p["t"] += 1
     p["lap"] += 1
     p["E"] += eta
+    return moved(table, model, last, terms)
+
+
+def moved(table, model, last, terms):
     following = {}
     for key, values in model.items():
         if key.startswith("non_trainable/"):
@@ -739,6 +781,7 @@ def main():
     table = {"strategy": "ringmaster", "delay_threshold": 3, "server_learning_rate": 0.5}
     story("paced", {"strategy": "paced"}, [*BUFFERS, *BUFFERS, *BUFFERS, [20, 1, 2], *BUFFERS])
     story("balanced", {"strategy": "balanced"}, BUFFERS * 4)
+    story("balanced-2", {"strategy": "balanced", "formula": 2}, BUFFERS * 2)
     story("ringmaster", table, THRESHOLD)
     story("rennala", {"strategy": "rennala", "server_learning_rate": 0.5}, IGNORED)
     for name, parameters in {"ca2fl": fresh, "ca2fl-stale": half}.items():

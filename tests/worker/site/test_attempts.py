@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.coordinator.coordinator import ASK_AGAIN
+from fluffle.aggregator.coordinator.attempts import ASK_AGAIN
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.service import ResidentService

@@ -1,0 +1,157 @@
+"""Decides which deltas the strategy balanced remembers, and adds them up.
+
+A delta stays until its client answers again or leaves the run. A delta that is ``UNUSUAL`` times as
+long as expected counts in one version and is not remembered, so it does its harm only once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from statistics import median
+
+import numpy as np
+
+from fluffle.aggregator.strategies.base import State, model_of
+from fluffle.aggregator.strategies.fold import Sum, add_all_scaled, squared_norm
+from fluffle.aggregator.strategies.last_deltas import (
+    LastDelta,
+    NewDelta,
+    Note,
+    last_deltas,
+    new_deltas,
+    take_gone,
+    with_entries,
+)
+from fluffle.aggregator.strategies.operations import is_non_trainable, server_step
+from fluffle.aggregator.strategies.optimizers import Sgd
+from fluffle.aggregator.strategies.trail import Trail, part_ahead, sample
+from fluffle.schemas import Tensors
+from fluffle.schemas.tensors import Array
+
+UNUSUAL = 3.0
+#: How many clients can train at the same time, and how many deltas may be remembered. The state has
+#: these numbers, because a replay needs those of the run's start, whoever joins later.
+LIMITS = "server/course"
+
+#: Deltas, each with its factor in a step.
+Terms = list[tuple[float, Tensors]]
+
+
+class Memory:
+    """The clients' last deltas between the closing of a buffer and the next version."""
+
+    def __init__(self, state: State) -> None:
+        self._state = dict(state)
+        gone = take_gone(self._state)
+        self.training = float(state[LIMITS][0])
+        self._capacity = int(state[LIMITS][1])
+        self._model = model_of(state)
+        self.trail = Trail.of(state).ending_at(self._model)
+        #: The entries of the last version.
+        self.before = last_deltas(state)
+        new = new_deltas(state)
+        #: The number of updates in the buffer.
+        self.updates = sum(one.updates for one in new.values())
+        self.new = {entry: one for entry, one in new.items() if entry not in gone}
+        self._changed = {entry: self._entry_for(entry, one) for entry, one in self.new.items()}
+        self.unusual = self._set_unusual_aside()
+        self.forget(gone)
+
+    def forget(self, entries: Collection[str]) -> None:
+        """Leave these clients out until they answer again."""
+        for entry, last in self._with_examples().items():
+            if entry in entries:
+                self._changed[entry] = LastDelta(replace(last.note, examples=0.0))
+        #: The entries that count in the next version.
+        self.counting = self._with_examples()
+        self._examples = math.fsum(last.note.examples for last in self.counting.values())
+
+    def share(self, last: LastDelta) -> float:
+        """Returns the client's share of the examples."""
+        return last.note.examples / self._examples
+
+    def answered(self) -> float:
+        """Returns the part of the first trainings that have ended."""
+        return min(1.0, len(self.before.keys() | self.new.keys()) / self.training)
+
+    def ahead(self, factor: float, last: LastDelta | None) -> Terms:
+        """Returns the part of a delta that is still ahead, with this factor."""
+        if not factor or last is None or not last.tensors:
+            return []
+        factor *= part_ahead(last.sample, self.trail.points[-1] - last.base)
+        return [(factor, last.tensors)] if factor else []
+
+    def moved_by(self, terms: Terms) -> State:
+        """Returns the state of the next version, whose model has moved by the sum of the terms."""
+        shares = self._value_shares()
+        _, heaviest = max(shares, key=lambda pair: pair[0])
+        state = server_step(
+            self._state,
+            Sgd(1.0),
+            delta=lambda key, part: _sum(terms, key, part),
+            value=lambda key, part: _sum(shares, key, part),
+            exact=heaviest.__getitem__,
+        )
+        # Sites that have joined can make the entries too many. Those with the fewest examples go.
+        by_size = sorted(self.counting, key=lambda entry: -self.counting[entry].note.examples)
+        self.forget(by_size[self._capacity :])
+        trail = self.trail.continued_to(model_of(state))
+        entries = with_entries(self._state, self._changed)
+        return {**state, **entries, **trail.state, LIMITS: self._state[LIMITS]}
+
+    def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
+        trained = (a for key, a in sorted(new.tensors.items()) if not is_non_trainable(key))
+        length = math.sqrt(math.fsum(map(squared_norm, trained)))
+        note = Note(new.examples, new.staleness, length)
+        base = self.trail.points[-1] - self.trail.way_since(new.staleness)
+        return LastDelta(note, new.tensors, sample(new.tensors, self._model), base)
+
+    def _set_unusual_aside(self) -> dict[str, LastDelta]:
+        """Returns the new deltas that are too long to be remembered. Their clients keep their
+        earlier deltas.
+        """
+        counting = self._with_examples()
+        unusual = {
+            entry: last
+            for entry, last in self._changed.items()
+            if last.note.length > UNUSUAL * self._expected_length(entry, counting)
+        }
+        for entry, last in unusual.items():
+            earlier = self.before.get(entry, LastDelta(last.note))
+            self._changed[entry] = replace(earlier, note=last.note)
+        return unusual
+
+    def _expected_length(self, entry: str, counting: dict[str, LastDelta]) -> float:
+        """Returns the length of the client's earlier delta, or else the usual one of the others. A
+        client with more examples takes more steps, so its first delta may be longer.
+        """
+        if entry in self.before:
+            return self.before[entry].note.length
+        own = counting[entry].note
+        others = [
+            other.note.length * max(1.0, own.examples / other.note.examples)
+            for name, other in counting.items()
+            if name != entry
+        ]
+        return median(others) if others else math.inf
+
+    def _with_examples(self) -> dict[str, LastDelta]:
+        entries = sorted((self.before | self._changed).items())
+        return {entry: last for entry, last in entries if last.note.examples}
+
+    def _value_shares(self) -> Terms:
+        """Returns the terms for the values that are not trained."""
+        known = [last for last in self.counting.values() if last.tensors]
+        total = math.fsum(last.note.examples for last in known)
+        shares = [(last.note.examples / total, last.tensors) for last in known]
+        return shares or [(1.0, self._model)]
+
+
+def _sum(terms: Iterable[tuple[float, Tensors]], key: str, part: slice) -> Sum:
+    """For one tensor, returns a slice of the terms' sum."""
+    total = np.zeros(part.stop - part.start)
+    rows: list[tuple[float, Array]] = [(w, tensors[key].reshape(-1)[part]) for w, tensors in terms]
+    add_all_scaled(total, rows)
+    return total
