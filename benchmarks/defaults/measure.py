@@ -1,6 +1,6 @@
 """Compares runs that set no key of [aggregation] with synchronous rounds, at equal virtual time.
 
-    python benchmarks/defaults/measure.py [simulated] [networks] [sites] [quorums]
+    python benchmarks/defaults/measure.py [simulated] [networks] [sites]
 
 Prints the tables of README.md. The runs stay in runs/defaults, so a second call continues.
 """
@@ -140,16 +140,17 @@ def sites() -> None:
     case = SMALL[0]
     folder = RUNS / "sites"
     if not folder.exists():
-        federate(case, folder, seconds=3 * case.rounds)
+        limits = f"versions = 100000\nmax_minutes = {3 * case.rounds / 60}"
+        federate(case.task, case.clients, folder, limits)
     run = fl.load(folder)
     updates = run.clients["updates"].tolist()
     print("| updates of each site | rounds | default |")
     print(f"| {updates} | {results([case.in_rounds(42)])} | {results([run])} |")
 
 
-def federate(case: Case, folder: Path, seconds: float) -> None:
+def federate(name: str, count: int, folder: Path, limits: str) -> None:
     """Runs an aggregator, an evaluator and the sites as processes on a private RabbitMQ."""
-    names = [f"site-{number}" for number in range(case.clients)]
+    names = [f"site-{number}" for number in range(count)]
     with (
         TemporaryDirectory() as scratch,
         Node(Path(scratch) / "node") as node,
@@ -157,8 +158,8 @@ def federate(case: Case, folder: Path, seconds: float) -> None:
     ):
         experiment = Path(scratch) / "sites.toml"
         experiment.write_text(
-            f"[experiment]\nversions = 100000\nmax_minutes = {seconds / 60}\n"
-            f'[task]\nname = "{case.task}"\nclients = 0\n'
+            f"[experiment]\n{limits}\n"
+            f'[task]\nname = "{name}"\nclients = 0\n'
             f'[participation]\nidentity = "none"\nresidents = {names}\n'
         )
 
@@ -169,29 +170,15 @@ def federate(case: Case, folder: Path, seconds: float) -> None:
             stack.callback(process.terminate)
             return process
 
-        task = ("--task", f"{HERE}/{case.task}")
+        task = ("--task", f"{HERE}/{name}")
         start("evaluator", *task)
-        for name in names:
-            start("worker", "--client-id", name, *task)
+        for site in names:
+            start("worker", "--client-id", site, *task)
         if start("aggregator", experiment, "--out", folder).wait():
             raise SystemExit("the aggregator has failed")
 
 
-def quorums() -> None:
-    """Twelve updates of each of 30 equal clients."""
-    keys = {"task": "mnist-mlp", "clients": 30, "partition": "iid", "training": ADAM}
-    keys |= {"evaluation.test": "always", "every_updates": 30, "clock": "virtual"}
-    print("| quorum | fedbuff |")
-    for quorum in (3, 8, 10, 15):
-        folder = RUNS / f"fedbuff-{quorum}"
-        aggregation = {"strategy": "fedbuff", "quorum": quorum}
-        run = fl.run(
-            out=folder, progress=False, aggregation=aggregation, versions=360 // quorum, **keys
-        )
-        print(f"| {quorum} | {100 * run.accuracy:.1f} |", flush=True)
-
-
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in (simulated, networks, sites, quorums)}
+    parts = {part.__name__: part for part in (simulated, networks, sites)}
     for name in sys.argv[1:] or parts:
         parts[name]()

@@ -1,0 +1,121 @@
+"""Draws federations from a seed. Their clients train a small network on Fashion-MNIST."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+from hospitals import images
+
+PIXELS, HIDDEN, CLASSES, BATCH = 49, 16, 10, 50
+_ENDS = np.cumsum([PIXELS * HIDDEN, HIDDEN, HIDDEN * CLASSES, CLASSES]).tolist()
+#: The examples of a federation, unless its clients would then have fewer than ten.
+EXAMPLES = 3000
+EVENTS = ("none", "none", "away", "late", "gone", "broken")
+
+
+@dataclass(frozen=True)
+class Federation:
+    seed: int
+    #: For each client: its examples, the shares of its classes, and the seconds of a training.
+    sizes: np.ndarray
+    mixes: np.ndarray
+    seconds: np.ndarray
+    speeds: str
+    concentration: float
+    optimizer: str
+    epochs: int
+    #: What happens to the largest client: it is away for a fifth of the run, joins after a fifth,
+    #: or is gone after half. Or the smallest client is broken: its updates are far too long.
+    event: str
+
+    @classmethod
+    def draw(cls, seed: int) -> Federation:
+        rng = np.random.default_rng(seed)
+        clients = round(3 * (500 / 3) ** (rng.random() ** 1.5))
+        shares = np.sort(rng.lognormal(0, rng.choice([0, 0.7, 1.5]), clients))
+        sizes = np.maximum(10, EXAMPLES * shares / shares.sum()).astype(int)
+        concentration = float(rng.choice([0.25, 1, 100]))
+        mixes = rng.dirichlet([concentration] * CLASSES, clients)
+        durations = {
+            "equal": np.ones(clients),
+            "by size": 0.2 + sizes / sizes.mean(),
+            "stragglers": rng.lognormal(0, 1, clients),
+        }
+        speeds = str(rng.choice(list(durations)))
+        seconds = durations[speeds] * rng.choice([1, 3600])
+        optimizer = str(rng.choice(["SGD", "Adam"]))
+        epochs = int(rng.choice([1, 3]))
+        event = str(rng.choice(EVENTS))
+        return cls(seed, sizes, mixes, seconds, speeds, concentration, optimizer, epochs, event)
+
+    def __str__(self) -> str:
+        return (
+            f"seed {self.seed}: {len(self.sizes)} clients, largest "
+            f"{self.sizes[-1] / self.sizes.sum():.0%}, alpha {self.concentration:g}, "
+            f"{self.speeds} up to {self.seconds.max():.0f} s, {self.epochs} × {self.optimizer}, "
+            f"{self.event}"
+        )
+
+    def rows(self) -> list[np.ndarray]:
+        """Returns the training examples of each client."""
+        (_, y), _ = images()
+        rng = np.random.default_rng([self.seed, 1])
+        by_class = [np.flatnonzero(y == label) for label in range(CLASSES)]
+        return [
+            np.concatenate(list(map(rng.choice, by_class, rng.multinomial(size, mix))))
+            for size, mix in zip(self.sizes, self.mixes, strict=True)
+        ]
+
+    def first_weights(self) -> np.ndarray:
+        return np.random.default_rng(self.seed).normal(0, 0.15, _ENDS[-1]).astype(np.float32)
+
+    def trained(self, weights: np.ndarray, rows: np.ndarray, rng) -> np.ndarray:
+        (x, y), _ = images()
+        orders = (rng.permutation(rows) for _ in range(self.epochs))
+        count = -(-len(rows) // BATCH)
+        batches = (order[number::count] for order in orders for number in range(count))
+        mean = square = 0.0
+        for step, batch in enumerate(batches, 1):
+            gradient = _gradient(weights, x[batch], y[batch])
+            if self.optimizer == "SGD":
+                weights = weights - 0.2 * gradient
+            else:
+                mean = 0.9 * mean + 0.1 * gradient
+                square = 0.999 * square + 0.001 * gradient * gradient
+                rate = 0.01 * (1 - 0.999**step) ** 0.5 / (1 - 0.9**step)
+                weights = weights - rate * mean / (np.sqrt(square) + 1e-7)
+        return weights
+
+    def accuracy(self, weights: np.ndarray) -> float:
+        """Returns the test accuracy, with the classes' shares of all clients together."""
+        _, (x, y) = images()
+        _, logits = _forward(weights, x)
+        by_class = np.bincount(y, logits.argmax(1) == y) / np.bincount(y)
+        return float(np.average(self.mixes @ by_class, weights=self.sizes))
+
+
+def _layers(weights):
+    a, b, c, _ = _ENDS
+    return (
+        weights[:a].reshape(PIXELS, -1),
+        weights[a:b],
+        weights[b:c].reshape(HIDDEN, -1),
+        weights[c:],
+    )
+
+
+def _forward(weights, x):
+    w1, b1, w2, b2 = _layers(weights)
+    hidden = np.maximum(x @ w1 + b1, 0)
+    return hidden, hidden @ w2 + b2
+
+
+def _gradient(weights, x, y):
+    hidden, logits = _forward(weights, x)
+    errors = np.exp(logits - logits.max(1, keepdims=True))
+    errors /= errors.sum(1, keepdims=True)
+    errors[np.arange(len(y)), y] -= 1
+    errors /= len(y)
+    back = errors @ _layers(weights)[2].T * (hidden > 0)
+    return np.concatenate([x.T @ back, back.sum(0), hidden.T @ errors, errors.sum(0)], axis=None)
