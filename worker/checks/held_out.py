@@ -95,7 +95,7 @@ def _of_classes(task: Task) -> Iterator[str]:
     classes = np.union1d(training, test)
     if len(classes) > max(len(names), _MAX_CLASSES):
         return
-    split = "Divide the data with split(…, stratify=True), or choose another share."
+    split = "Hold out other examples; for a table or arrays, with split(…, stratify=True)."
     if description_of(task._read["dataset"]).groups is not None:
         split = "Give split() another share or seed=, or stratify=True with stable=False."
     parts = {"training": (training, split), "test": (test, split)}

@@ -19,6 +19,7 @@ from fluffle.worker.checks.held_out import check_auc_can_decide, doubts_about_pa
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import labels_of
 from fluffle.worker.engines.registry import engine_for
+from fluffle.worker.language.task import LanguageTask
 from fluffle.worker.metrics.kinds import by_name
 from fluffle.worker.metrics.named import OF_POSITIVE
 from fluffle.worker.tasks.registry import TASKS, load_task
@@ -32,6 +33,7 @@ def check_measuring(run: RunContext) -> None:
     plan = Plan.of(run.experiment, "delta", code=run.code)
     task = load_task(plan)
     is_own = type(task) not in TASKS.values()
+    has_categories = isinstance(task, LanguageTask) and not task.material.classes
     meta = recorded(run.folder)
     if (
         "experiment" not in meta
@@ -39,7 +41,7 @@ def check_measuring(run: RunContext) -> None:
     ):
         check_auc_can_decide(task)
     with as_python_warnings():
-        for doubt in doubts_about_parts(task) if is_own else ():
+        for doubt in doubts_about_parts(task) if is_own and not has_categories else ():
             _log.warning("%s", doubt)
         if not log.isEnabledFor(logging.WARNING):  # the rest is the same in all runs of a sweep
             return
