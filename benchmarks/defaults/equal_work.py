@@ -107,24 +107,19 @@ PLAIN = [
 ]
 
 
-def plain_accuracies(folder: Path, task: str, clients: int, rounds: int, keys: dict) -> list[float]:
-    """Returns the accuracies of rounds and of the default, in percent."""
-    keys = keys | {"task": task, "clients": clients, "every_updates": 1000, "progress": False}
-    kinds = {
-        "rounds": {"strategy": "fedavg", "mode": "cohort", "versions": rounds},
-        "default": {"versions": 5 * rounds},
-    }
-    runs = [
-        fl.run(out=folder / name, clock="virtual", **keys, **own) for name, own in kinds.items()
-    ]
-    return [100 * run.accuracy for run in runs]
+def plain_accuracy(folder: Path, task: str, clients: int, rounds: int, keys: dict) -> float:
+    """Returns the last accuracy, in percent. A round is as much work as five versions."""
+    keys = {"task": task, "clients": clients, "versions": 5 * rounds, "every_updates": 1000} | keys
+    return 100 * fl.run(out=folder, clock="virtual", progress=False, **keys).accuracy
 
 
 def plain() -> None:
     print("| task | clients | rounds | default |")
-    for task, clients, *rest in PLAIN:
-        rounds, default = plain_accuracies(RUNS / f"plain-{clients}", task, clients, *rest)
-        print(f"| {task} | {clients} | {rounds:.1f} | {default:.1f} |", flush=True)
+    for task, clients, rounds, keys in PLAIN:
+        in_rounds = keys | {"strategy": "fedavg", "mode": "cohort", "versions": rounds}
+        theirs = plain_accuracy(RUNS / f"plain-rounds-{clients}", task, clients, rounds, in_rounds)
+        ours = plain_accuracy(RUNS / f"plain-{clients}", task, clients, rounds, keys)
+        print(f"| {task} | {clients} | {theirs:.1f} | {ours:.1f} |", flush=True)
 
 
 def simulated() -> None:
