@@ -186,7 +186,10 @@ class KeptModel:
                 plan, weights, personal, self.folder, BEST if stem == _BEST else ""
             )
         file = self.folder / f"{stem}{engine.suffix}"
-        engine.save(engine.model(plan, weights, personal), plan, file)
+        model = engine.model(plan, weights, personal)
+        engine.save(model, plan, file)
+        if stem != _BEST:
+            task._fluffle_save(model, self.folder)
         return file
 
 
