@@ -88,6 +88,18 @@ def test_padding_that_only_the_loss_masks_names_the_ignored_label(said) -> None:
     assert "state ignore_index=0" in str(said)
 
 
+def test_probabilities_of_classes_give_the_metrics_of_their_logits(said) -> None:
+    def step(model: Any, batch: Any) -> Any:
+        loss, logits = with_loss(model, batch)
+        return loss, logits.softmax(1)
+
+    trainer_of(task_of(step=step, outputs="classes"))
+    assert "State outputs='class_probabilities'" in str(said)
+    metrics = ["accuracy", "perplexity"]
+    stated = task_of(step=step, metrics=metrics, outputs="class_probabilities")
+    assert_same(turn(stated), turn(task_of(metrics=metrics)))
+
+
 def mixed(items: list[Any]) -> Any:
     x, y = default_collate(items)
     return x.lerp(x.flip(0), torch.rand(())), y

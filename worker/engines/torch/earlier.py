@@ -34,7 +34,14 @@ from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.targets import IGNORED, Targets
 from fluffle.worker.tasks.torch.data import with_tensors
 from fluffle.worker.tasks.torch.labels import LABEL_KEYS
-from fluffle.worker.tasks.torch.task import Measure, Outputs, TorchTask, has_collate, loading_of
+from fluffle.worker.tasks.torch.task import (
+    Measure,
+    Outputs,
+    TorchTask,
+    has_collate,
+    loading_of,
+    part_read,
+)
 from fluffle.worker.torch_internals import uncompiled
 
 #: The share by which equal losses may differ in float32, and after a change of dtypes.
@@ -112,6 +119,9 @@ def _forms(batches: Batches, objective: Objective) -> list[Any]:
         return []
     unused = _unused_columns(batches, objective)
     differs = batches.source.is_of_tensors or with_tensors(batches.items) is not batches.items
+    if differs and has_collate(objective.task):
+        with suppress(Exception):  # a site may lack a part; 0.3.0 refused a collate without items
+            differs = any(part_read(objective.task, one).items for one in ("dataset", "test"))
     choices = (unused, has_collate(objective.task) and differs, objective.has_step)
     return [*product(*((False, one) if one else (False,) for one in choices))][1:]
 

@@ -286,7 +286,9 @@ class Objective:
             if self.outputs_kind is None and self.metrics.names - {"auc"}:
                 aligned(None, *fitted)  # only the AUC needs no threshold
             found = predictions_of(self.outputs_kind, *fitted, self.ignored)
-            return found._replace(are_logits=True) if self.takes_classes else found
+            if found.are_classes and (self.takes_classes or loading_of(self.task).outputs):
+                return found._replace(are_logits=self.outputs_kind != "class_probabilities")
+            return found
 
         with torch.no_grad():
             tally.add(*plain, size, predictions, updating)

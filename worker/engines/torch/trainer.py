@@ -462,7 +462,7 @@ class TorchTrainer(ModelTrainer):
         true, predicted = [], []
         with on_one_core(), seeded(self.plan.seed), torch.no_grad():
             probe = self.prepared("test", training=False)
-            if self.objective.outputs_kind != "classes":
+            if self.objective.outputs_kind not in ("classes", "class_probabilities"):
                 return None
             self._load(self._checked(self._whole_of(weights)), training=False)
             # The labels are those of the batch, because a collate may sort its items.

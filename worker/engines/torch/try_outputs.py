@@ -88,9 +88,11 @@ def doubt_outputs(probe: Probe) -> None:
 
     are_shares = bool(((outputs >= 0) & (outputs <= 1)).all() and outputs.any())
     slow = "the model returns probabilities, but the loss takes logits, so it will learn slowly."
-    if objective.is_loss(nn.CrossEntropyLoss):
-        if are_shares and ((outputs.sum(1) - 1).abs() < 1e-4).all():
-            log.warning("%s Remove the softmax at the end of the model.", slow)
+    is_softmax = are_shares and outputs.ndim > 1 and ((outputs.sum(1) - 1).abs() < 1e-4).all()
+    if is_softmax and objective.is_loss(nn.CrossEntropyLoss):
+        log.warning("%s Remove the softmax at the end of the model.", slow)
+    elif is_softmax and objective.has_own_loss and loading_of(objective.task).outputs == "classes":
+        log.warning("the outputs are no logits. State outputs='class_probabilities'.")
     elif objective.outputs_kind == "logit" and are_shares and all(map(stay_shares, _FACTORS)):
         log.warning("%s Remove the sigmoid at the end of the model.", slow)
     elif objective.outputs_kind == "probability" and outputs.any() and not are_shares:

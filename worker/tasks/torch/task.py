@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 #: A function of the model's outputs and the targets. Returns the mean over the batch.
 Measure = Callable[[Any, Any], Tensor]
 Precision = Literal["bfloat16", "float16"]
-Outputs = Literal["classes", "tokens", "next_tokens", "logit", "probability"]
+Outputs = Literal["classes", "class_probabilities", "tokens", "next_tokens", "logit", "probability"]
 BatchWeight = Callable[[Any], Any] | Literal["examples", "sum"]
 Collate = Callable[[list[Any]], Any]
 
@@ -290,8 +290,9 @@ def torch_task(
     test_collate: replaces ``collate`` in evaluations.
     batch_weight: how much a batch counts, if your code computes the loss: "examples" for a mean
         over them, "sum", or a function of the batch that returns what the loss divides by.
-    outputs: what the outputs are, if your code computes the loss: scores of "classes" on axis 1,
-        of "tokens" or "next_tokens" on the last axis, or a "logit" or "probability" for each label.
+    outputs: what the outputs are, if your code computes the loss: logits of "classes" or
+        "class_probabilities" on axis 1, logits of "tokens" or "next_tokens" on the last axis, or a
+        "logit" or "probability" for each yes-or-no label.
     ignore_index: the label that the accuracy and the named metrics leave out, such as padding.
     loss, metrics, step, augment, preprocess, collate, mixed_precision: as in ``TorchTask``.
     Raises: UserError for a model of another framework.
