@@ -30,5 +30,5 @@ def regression_metric(name: str, ignored: int | None, outputs: Any, y: Any) -> f
     errors = outputs.reshape(-1, columns) - truth
     squares = (errors**2).mean(0)
     if name == "r2":  # a constant column has 1 if it is predicted exactly, and otherwise 0
-        return float(np.ma.where(truth.var(0) > 0, 1 - squares / truth.var(0), squares == 0).mean())
+        return float((1 - squares / truth.var(0)).filled(squares == 0).mean())
     return float((abs(errors).mean(0) if name == "mae" else squares**0.5).mean())

@@ -74,8 +74,7 @@ class Objective:
         self.model = model
         self.device = device
         self._loss = _loss_of(task, device)
-        is_function = inspect.isfunction(self._loss)
-        self._kind: Any = _CLASS_OF.get(self._loss) if is_function else type(self._loss)
+        self._kind = _class_of(self._loss)
         #: Whether the task's ``step`` or the model's ``training_step`` computes the loss.
         self.has_step = has_step(task) or uses_training_step(task, model)
         self.has_own_loss = self.has_step or not _is_of_pytorch(self._loss)
@@ -316,7 +315,7 @@ class Objective:
         targets = self._targets(self._fitted(batch.y, self.outputs))
         is_known = not (self.has_own_loss or self.batch_weight)
         if targets is None:  # a collate may join items that have several targets each
-            has_rows = is_known and getattr(batch.y, "ndim", 0)
+            has_rows = is_known and isinstance(batch.y, torch.Tensor) and batch.y.ndim > 0
             return Mean(loss, len(batch.y) if has_rows else size)
         if is_known and self._reduction == "mean":
             return Mean(loss, targets.divisor(getattr(self._loss, "weight", None)))
@@ -383,6 +382,10 @@ def _is_squeezed(outputs: Nested, y: Nested) -> bool:
 
 def _detached(outputs: Nested) -> Nested:
     return outputs.detach() if isinstance(outputs, torch.Tensor) else outputs
+
+
+def _class_of(loss: Any) -> Any:
+    return _CLASS_OF.get(loss) if inspect.isfunction(loss) else type(loss)
 
 
 def _is_of_pytorch(function: Any) -> bool:
