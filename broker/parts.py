@@ -72,13 +72,14 @@ from fluffle.base.memory import trim_memory
 from fluffle.base.sizes import MIB
 from fluffle.broker.errors import CannotKeep
 from fluffle.broker.transport import PARTS_SIZE, Envelope
-from fluffle.schemas import Message
+from fluffle.schemas import GlobalModel, Message
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 
-#: The largest model that is sent whole. Every worker receives every version of such a model.
-LARGE_BYTES = 256 * 1024
-#: The size of a part, if the broker accepts it. Longer parts need more memory everywhere. This is
-#: also the largest update that is sent whole.
+#: The largest model or update that is sent whole. Parts would slow down quick rounds.
+LARGE_BYTES = MIB
+#: The same for the model of a run with sites. Every site receives every version of such a model.
+LARGE_FOR_SITES_BYTES = 256 * 1024
+#: The size of a part, if the broker accepts it. Longer parts need more memory everywhere.
 PART_BYTES = MIB
 #: The longest part that is accepted. Earlier releases send parts of this size.
 LONGEST_PART_BYTES = 4 * MIB
@@ -106,9 +107,12 @@ PART = "part"
 TRIAL = Envelope(b"", PART)
 
 
-def is_large(size: int, above: int = LARGE_BYTES) -> bool:
-    """Returns whether a model or an update of this size is better sent in parts."""
-    return above < size <= MAX_BODY_BYTES
+def is_large(envelope: Envelope) -> bool:
+    """Returns whether this model or update is better sent in parts."""
+    content = envelope.content
+    is_for_sites = isinstance(content, GlobalModel) and content.plan.residents is not None
+    whole = LARGE_FOR_SITES_BYTES if is_for_sites else LARGE_BYTES
+    return whole < envelope.size <= MAX_BODY_BYTES
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,7 +67,7 @@ class ModelStore:
 
     def send_ahead(self, envelope: Envelope) -> None:
         """Begin to send a model's parts, if it is large."""
-        if is_large(envelope.size) or self._publisher.cuts(envelope.size):
+        if is_large(envelope) or self._publisher.cuts(envelope.size):
             self._ahead = (
                 envelope.message_id,
                 self._beside.submit(self._put_if_large, envelope, True),
@@ -87,7 +87,7 @@ class ModelStore:
                 self._publisher.check_size(self._lead.topology.assign, envelope.size)
             if is_rounded(model):  # the last version may have the same weights, but is exact
                 more[WEIGHTS] = f"{tensors_sha256(model.tensors)} in {model.plan.bits} bits"
-            elif is_large(envelope.size):
+            elif is_large(envelope):
                 more[WEIGHTS] = tensors_sha256(model.tensors)
         places = self._sent_ahead(envelope.message_id) or self._put_if_large(envelope)
         if places is None:
@@ -104,8 +104,7 @@ class ModelStore:
             if model.plan.evaluation.every_updates:
                 places |= {EXACT + key: value for key, value in self._put(envelope).items()}
             return places
-        size = envelope.size
-        if self._publisher.cuts(size) or (is_large(size) and self._store.exists()):
+        if self._publisher.cuts(envelope.size) or (is_large(envelope) and self._store.exists()):
             return self._put(envelope, ahead)
         return None
 

@@ -14,7 +14,6 @@ from pika.channel import Channel
 
 from fluffle.broker.memory_queues import Order
 from fluffle.broker.parts import (
-    PART_BYTES,
     InMemory,
     Parts,
     ReceivedParts,
@@ -181,7 +180,7 @@ class RabbitMQWorkerPort(Port):
     def submit(self, envelope: Envelope) -> None:
         publisher = self._publisher
         route = self._topology.parts.route
-        in_parts = is_large(envelope.size, PART_BYTES) and publisher.takes_parts(route)
+        in_parts = is_large(envelope) and publisher.takes_parts(route)
         if in_parts or not publisher.whole(envelope.size, partial(self._submit, envelope)):
             self._submit_parts(envelope)
         if envelope.type == ClientUpdate.type:
