@@ -12,8 +12,6 @@ if TYPE_CHECKING:
 #: With ``training.save = "trained"``: the folder of a ``PeftModel``, and the stem of other files.
 ADAPTER = "adapter"
 TRAINED = "trained"
-#: The folder for ``from_pretrained``, after a language task has trained all weights.
-PRETRAINED = "model"
 #: The beginning of these names for the best version.
 BEST = "best-"
 _SUFFIXES = (".keras", ".safetensors", ".npz")

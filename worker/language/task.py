@@ -25,7 +25,6 @@ from fluffle.schemas.provenance import DataDescription
 from fluffle.worker.data.description import Description, described
 from fluffle.worker.data.earlier import remember
 from fluffle.worker.data.partitions import BY_LABEL
-from fluffle.worker.engines.model_files import PRETRAINED
 from fluffle.worker.language.base import Base, padding_of, save_pretrained
 from fluffle.worker.language.columns import Columns, columns_in
 from fluffle.worker.language.corpus import GROUP, Reader, Texts
@@ -192,7 +191,7 @@ class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels):
         return loss, logits.float() if self.material.classes else loss
 
     def _fluffle_save(self, model: Any, folder: Path) -> None:
-        save_pretrained(model, self.material.tokenizer, folder / PRETRAINED)
+        save_pretrained(model, self.material.tokenizer, folder / "model")
 
     def _fluffle_facts(self, part: str) -> dict[str, Any]:
         inputs = EARLIER_INPUTS if is_earlier_run() else INPUTS
