@@ -77,7 +77,7 @@ from fluffle.schemas import progress as transfer
 from fluffle.schemas.best_version import BEST_FOLLOWS
 from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.messages import MAX_STALENESS, FromWorker
-from fluffle.schemas.run_status import TRAINED_ON
+from fluffle.schemas.run_status import SITE_REPORTED_S, TRAINED_ON
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
 from fluffle.schemas.studies import RATIONED
 from fluffle.schemas.tensors import spec
@@ -339,7 +339,7 @@ class Leader:
             if event.kind == "training" and is_reliable:
                 self.coordinator.on_work(client, self._clock() + _REPORTED_S)
             return
-        seconds = {"training": _REPORTED_S, "joined": QUIET_S}.get(event.kind, -math.inf)
+        seconds = {"training": SITE_REPORTED_S, "joined": QUIET_S}.get(event.kind, -math.inf)
         self.coordinator.on_work(client, self._clock() + seconds)
         if event.kind == "unable":  # a site with a privacy budget reports no failure
             self._execute(self.coordinator.on_refusal(client, event.reason or ""), None)

@@ -9,6 +9,8 @@ from fluffle.schemas.progress import Progress
 
 #: The speed is that of this many last parts, so that it recovers after an outage.
 _RECENT = 16
+#: Without a part for this time, in seconds, a transfer stands still.
+_STALLED_S = 60.0
 
 
 class Meter:
@@ -23,6 +25,11 @@ class Meter:
     def add(self, size: int) -> None:
         """Count a part that has arrived."""
         self._marks.append((time.monotonic(), self._marks[-1][1] + size))
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether no part has arrived for long, for example because the stream was deleted."""
+        return time.monotonic() - self._marks[-1][0] > _STALLED_S
 
     def progress(self) -> Progress:
         """Returns the present state."""

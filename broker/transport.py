@@ -274,7 +274,9 @@ class WorkerPort(Protocol):
         """For an evaluator, before its first download: ignore ``transfer.bits``."""
 
     def progress(self) -> Progress | None:
-        """Returns how far the present upload or download is; None if there is none."""
+        """Returns how far the present upload or download is; None if there is none, or if a
+        download stands still.
+        """
 
     def newest_model(self) -> Envelope | None:
         """Returns the newest model that this port knows, from its mailbox or from the stream for

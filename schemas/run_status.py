@@ -20,6 +20,8 @@ MAX_BYTES = 64 * 1024
 #: The header of an event that names the device on which a worker trains. It is not a field, because
 #: earlier releases refuse unknown fields.
 TRAINED_ON = "trained_on"
+#: A site reports its work every few seconds. The work is taken to go on for this time.
+SITE_REPORTED_S = 30.0
 
 _Text = Annotated[str, Field(max_length=400)]
 _Moment = Annotated[float, Field(ge=0, le=1e12)]

@@ -63,11 +63,11 @@ class ModelsInParts:
 
     @property
     def progress(self) -> Progress | None:
-        """How far the present download is; None if there is none."""
+        """How far the present download is; None if there is none, or if it stands still."""
         fetch = self._fetch
         if fetch is None or fetch.notice is None or fetch.download.is_gone:
             return None
-        return fetch.meter.progress()
+        return None if fetch.meter.is_stalled else fetch.meter.progress()
 
     def offer(self, envelope: Envelope) -> None:
         """Take a model or a notice from the mailbox."""

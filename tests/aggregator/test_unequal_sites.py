@@ -114,9 +114,9 @@ def test_the_deadline_waits_for_a_site_at_work_but_not_for_one_that_is_gone(tmp_
     train(run, "ab")
     for _ in range(60):
         run.tell("c", "training")
-        run.wait(60)
+        run.wait(20)
     assert run.coordinator.version == 0
-    run.wait(60)
+    run.wait(20)
     assert run.coordinator.version == 1
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import numpy as np
 import pytest
 
+from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.service import AggregatorService
 from fluffle.base.sizes import MIB
 from fluffle.broker import Envelope, MessageTooLarge
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
@@ -236,6 +238,34 @@ def test_a_download_ends_although_its_stream_has_moved_on(
     # Then the worker gets the rest of its model
     assert far.wait_model(None, 2 * PATIENCE_S).sha256() == model.sha256()
     assert far.bytes_down < 1.2 * model.size
+
+
+def test_with_default_keys_a_model_whose_parts_are_lost_is_published_again(
+    leader, far, rabbit, tmp_path, monkeypatch, until
+):
+    # Given a run on a fast clock, whose stream is deleted before the site has its weights
+    monkeypatch.setattr("fluffle.broker.meter._STALLED_S", 0.2)
+    for pause in ("LONG_S", "OFTEN_S"):
+        monkeypatch.setattr(f"fluffle.worker.site.reports.{pause}", 0.02)
+    experiment = Experiment.model_validate(TABLES | {"task": {**TABLES["task"], "clients": 0}})
+    initial = version(0).content.tensors
+    run = RunContext(
+        experiment, tmp_path / "run", initial=initial, now=lambda: 50 * time.monotonic()
+    )
+    with closing(AggregatorService(run, leader)) as service:
+        service.begin()
+        with closing(rabbit.connect()) as connection:
+            connection.channel().queue_delete(rabbit.topology.model_parts.name)
+
+        def has_version():
+            while service.coordinator.version == 0 and service.pump(0.0):
+                pass
+            return service.coordinator.version > 0
+
+        # Then the site's reports do not hold up the deadline
+        with running(ResidentService(Gate(far), "far")):
+            until(lambda: far._models._fetch)
+            until(has_version)
 
 
 @pytest.mark.nightly

@@ -297,6 +297,7 @@ def test_what_an_aggregator_shows_is_text(
         browser.open(f"{served(watch)}/#federation%20{federation}")
         wait_until(shown, watch)
     # Then it is text
+    assert f"40 %, {MARKUP}" in seen(browser)
     assert browser.evaluate("return document.querySelectorAll('img').length") == 0
     assert browser.console() == []
 
@@ -310,7 +311,9 @@ def hostile() -> RunStatus:
         **{"trigger": MARKUP, "filled": 0, "goal": 1, "buffered": 0, "workers": 1, "slots": 0},
         **{"in_flight": 1, "concurrency": 1},
         turns=[OpenTurn(client=MARKUP, version=0, for_s=1.0, worker=MARKUP)],
-        present=[Participant(name=MARKUP, slots=1, heard_at=time.time())],
+        present=[
+            Participant(name=MARKUP, slots=1, heard_at=time.time(), transfer=f"40 %, {MARKUP}")
+        ],
     )
 
 

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from fluffle.monitor.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
-from fluffle.schemas.run_status import Depth, OpenTurn, RunStatus
+from fluffle.schemas.run_status import Depth, OpenTurn, Participant, RunStatus
 
+AT_WORK = Participant(name="far", slots=1, heard_at=0.0)
 IDLE = [OpenTurn(client=str(n), version=1, for_s=90.0) for n in range(3)]
 
 
@@ -48,6 +49,7 @@ def glimpse(**what: Any) -> RunStatus:
         ({"failed_in_a_row": 3, "failure": "KeyError"}, "The last 3 trainings have failed"),
         ({"in_flight": None, "pause_s": 200.0, "longest_pause_s": 90.0}, ""),
         ({"in_flight": None, "pause_s": 600.0, "longest_pause_s": 90.0}, "No site has answered"),
+        ({"in_flight": None, "pause_s": 600.0, "present": [AT_WORK]}, ""),
         ({"busy": {"commit": 0.9}}, ""),
         ({"busy": {"commit": 0.5}, "depths": {"updates": Depth(ready=9)}}, ""),
         (

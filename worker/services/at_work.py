@@ -33,6 +33,7 @@ class AtWork:
         self._lock = threading.Lock()
         #: For each turn: its client, and the time of its next report.
         self._due: dict[object, tuple[str, float]] = {}
+        self._without_model: list[str] = []
         self._quiet_since = clock()
 
     @contextmanager
@@ -47,6 +48,19 @@ class AtWork:
             with self._lock:
                 del self._due[turn]
 
+    @contextmanager
+    def fetching(self, client: str) -> Iterator[None]:
+        """Inside this context, the client is reported only during a transfer, so that the
+        aggregator publishes a lost model again.
+        """
+        with self._lock:
+            self._without_model.append(client)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._without_model.remove(client)
+
     def news(self, transfers: bool = False) -> list[str | None]:
         """Returns the clients whose training takes long and should be reported to the aggregator
         now. If an entry is None, the worker should only report that it is alive.
@@ -57,7 +71,7 @@ class AtWork:
         found = list[str | None]()
         with self._lock:
             for turn, (client, due) in self._due.items():
-                if now >= due:
+                if now >= due and (transfers or client not in self._without_model):
                     self._due[turn] = client, now + AGAIN_S
                     found.append(client)
         if not found and now - self._quiet_since >= (OFTEN_S if transfers else AGAIN_S):

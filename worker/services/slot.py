@@ -204,7 +204,10 @@ class Slot:
                     with self._span.start("initialise"):
                         return self._initialise(assignment, plan)
                 case steps.Fetch(seen):
-                    with self._span.start("wait for model"):
+                    with (
+                        self._span.start("wait for model"),
+                        self._worker.at_work.fetching(assignment.client),
+                    ):
                         model = self._fetch(assignment, seen)
                     return model and as_received(model)
                 case steps.Available(next_start):

@@ -13,9 +13,14 @@ from fluffle.worker.site.gate import Gate
 
 
 @contextmanager
-def reporting(gate: Gate, run: RunStamp, client: str) -> Iterator[None]:
-    """Inside this context, a thread reports the site's work, unless the work is short."""
+def reporting(gate: Gate, run: RunStamp, client: str) -> Iterator[threading.Event]:
+    """Inside this context, a thread reports the site's work, unless the work is short.
+
+    Set the yielded event when the weights are here. Until then, only a download that moves counts
+    as work, so that the aggregator publishes a lost model again.
+    """
     event = Event(run=run, kind="training", worker=client, client=client, slots=1)
+    has_weights = threading.Event()
     done = threading.Event()
 
     def report() -> None:
@@ -23,13 +28,14 @@ def reporting(gate: Gate, run: RunStamp, client: str) -> Iterator[None]:
         is_logged = False
         with suppress(Closed, UserError):  # the site's own thread meets the same error
             while not done.wait(pause_s):
-                is_logged |= gate.report(event, is_logged)
+                if has_weights.is_set() or gate.progress():
+                    is_logged |= gate.report(event, is_logged)
                 pause_s = OFTEN_S
 
     thread = threading.Thread(target=report, name="reports", daemon=True)
     thread.start()
     try:
-        yield
+        yield has_weights
     finally:
         done.set()
         thread.join()

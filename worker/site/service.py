@@ -207,8 +207,9 @@ class ResidentService(Service):
         part = self._owes_answer(model)
         if part is None:
             return
-        with reporting(self._gate, model.run, self._client):
+        with reporting(self._gate, model.run, self._client) as has_weights:
             whole = self._site.with_weights(model)
+            has_weights.set()
             if whole is None or whole.final or not whole.plan.admits(self._client):
                 return
             # During a download, the policy or an approval may have changed.

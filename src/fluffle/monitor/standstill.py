@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.base.durations import seconds_unit
-from fluffle.schemas.run_status import RunStatus
+from fluffle.schemas.run_status import SITE_REPORTED_S, RunStatus
 
 #: A turn should reach a worker within this time, in seconds. An aggregator reports every second.
 _SOON_S = 60.0
@@ -116,8 +116,8 @@ def _why_busy(live: RunStatus) -> str:
 def _why_silent(live: RunStatus) -> str:
     if live.in_flight is not None or live.pause_s < max(_SOON_S, _LONGER * live.longest_pause_s):
         return ""
-    if live.transfers:
-        return ""
+    if any(live.at - site.heard_at < SITE_REPORTED_S for site in live.present):
+        return ""  # a site is at work
     by, unit = seconds_unit(live.pause_s)
     return (
         f"No site has answered for {live.pause_s / by:.0f} {unit}. The sites have stopped, cannot "

@@ -5,6 +5,15 @@ from __future__ import annotations
 from fluffle.worker.services.at_work import AGAIN_S, LONG_S, AtWork
 
 
+def test_a_turn_without_its_model_is_told_only_during_a_transfer() -> None:
+    now = [0.0]
+    at_work = AtWork(lambda: now[0])
+    with at_work.on("7"), at_work.fetching("7"):
+        now[0] = LONG_S
+        assert at_work.news(transfers=False) == []
+        assert at_work.news(transfers=True) == ["7"]
+
+
 def test_only_trainings_that_take_long_are_told_and_not_again_at_once() -> None:
     # Given one training that is over soon, and two of one client's that are not
     now = 0.0

@@ -131,7 +131,9 @@ def test_the_reports_of_one_training_have_one_line_in_the_log(
     for pause in ("LONG_S", "OFTEN_S"):
         monkeypatch.setattr(f"fluffle.worker.site.reports.{pause}", 0.001)
     site = Site(tmp_path)
-    with reporting(site.gate, RUN, "lab"):
+    with reporting(site.gate, RUN, "lab") as has_weights:
+        assert site.leader.receive(0.05) is None
+        has_weights.set()
         events = [site.leader.receive(20.0).envelope.message() for _ in range(3)]
     assert {(event.kind, event.client) for event in events} == {("training", "lab")}
     assert [entry["what"] for entry in audit.read(site.path)] == ["begin", "event"]
