@@ -9,7 +9,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.broker import Envelope
 from fluffle.schemas import GlobalModel, Tensors, UserError
-from fluffle.schemas.best_version import BEST_TENSORS, BEST_VERSION
+from fluffle.schemas.best_version import BEST_FOLLOWS, BEST_TENSORS, BEST_VERSION
 from fluffle.schemas.codec import MAX_TENSORS
 from fluffle.schemas.tensors import model_groups
 
@@ -19,7 +19,13 @@ _log = logging.getLogger(__name__)
 def publish_best(ledger: LedgerReader, last: Envelope, publish: Callable[[Envelope], None]) -> None:
     """last: the newest message with the last version."""
     model = last.content
-    if (best := ledger.best()) is None or not isinstance(model, GlobalModel):
+    if not isinstance(model, GlobalModel):
+        return
+    if (best := ledger.best()) is None:
+        if BEST_FOLLOWS in last.headers:  # the sites wait
+            again = model.model_copy(update={"attempt": model.attempt + 1})
+            headers = {name: one for name, one in last.headers.items() if name != BEST_FOLLOWS}
+            publish(Envelope.of(again, {**headers, **again.headers()}))
         return
     version, file = best
 
