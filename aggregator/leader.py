@@ -527,7 +527,7 @@ class Leader:
             newest = self.coordinator.admission.residents
             answered = {site for site in sites if newest.get(site) == model.version}
             told |= answered_header(sites, answered)
-            if model.final and self._ledger.best() is not None:
+            if model.final and (self._ledger.best() or self._ledger.has_site_results()):
                 told[BEST_FOLLOWS] = 1
             envelope = replace(envelope, headers={**envelope.headers, **told})
             self._last = envelope if model.final else None
