@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -42,7 +42,9 @@ def examples_to_try(task: Task) -> NDArray[np.int32]:
     return order[chosen].astype(np.int32)
 
 
-def doubt_means(metrics: Mapping[str, OfBatch], outputs: Array, y: Array) -> None:
+def doubt_means(
+    metrics: Mapping[str, OfBatch], outputs: Array, y: Array, named: Iterable[str] = NAMED
+) -> None:
     """Log a warning for each metric whose value depends on the batch size."""
     if len(y) != len(outputs) or len(y) < _SMALL:
         return
@@ -55,7 +57,7 @@ def doubt_means(metrics: Mapping[str, OfBatch], outputs: Array, y: Array) -> Non
             log.warning(
                 f"the metric {name} changes with the batch size, so it is no mean, and the "
                 "reported mean over batches is not its value for all examples. Wrap the function "
-                f"in fl.over_all(…), or name one of these metrics: {', '.join(NAMED)}"
+                f"in fl.over_all(…), or name one of these metrics: {', '.join(named)}"
             )
 
 

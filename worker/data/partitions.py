@@ -164,7 +164,8 @@ def _check(
     if table.kind in BY_LABEL and targets is None:
         raise UserError(
             f"partition.kind = '{table.kind}' sorts examples by label, but each of these examples "
-            "has several labels. Use 'natural', 'contiguous', 'iid' or 'power-law'."
+            "has several labels. Use 'natural', 'contiguous', 'iid' or 'power-law'. If the items "
+            "of a PyTorch task have their label at another place, set label=."
         )
     if table.kind in _BY_CLASS and targets is not None and are_measured(targets):
         raise UserError(

@@ -32,7 +32,6 @@ from fluffle.schemas.transforms import Draws
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.masker import Mask, Masker
 from fluffle.worker.services.turn import Train
-from fluffle.worker.services.unchanged import warn_if_unchanged
 from fluffle.worker.training.interface import TrainingResult
 from fluffle.worker.training.seeds import Streams
 
@@ -56,7 +55,6 @@ def make_update(
     """
     metrics = numbers(trained.metrics)
     _check_converges(metrics, trained.tensors if checked is None else {})
-    warn_if_unchanged(step, trained)
     if extras := extras_in(trained.extra):
         _check_may_send(next(iter(extras)), trained, step.model)
     assignment = step.assignment

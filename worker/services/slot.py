@@ -57,6 +57,7 @@ from fluffle.worker.services.simulated import SimulatedDevices
 from fluffle.worker.services.slot_processes import ProcessTrainer
 from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turnstile import Turnstile
+from fluffle.worker.services.unchanged import warn_if_unchanged, why_unchanged
 from fluffle.worker.training.interface import LocalTrainer
 from fluffle.worker.training.interrupt import TrainingStopped
 
@@ -295,6 +296,7 @@ class Slot:
                 "slot_s": self._slot_s(),
                 "received_bytes": self._worker.take_received() + of_turn,
             }
+            warn_if_unchanged(step, why_unchanged(step, trained))
             with self._span.start("encode"):
                 update, kept = make_update(step, trained, state, facts, np.random.default_rng)
                 if kept and state is None:  # some tasks with keep_state keep no state

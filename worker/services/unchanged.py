@@ -15,26 +15,30 @@ _log = logging.getLogger(__name__)
 _FIRST_VALUES = 16
 
 
-def warn_if_unchanged(step: Train, trained: TrainingResult) -> None:
-    """Log a warning, once for each run and cause, if the trainable weights equal their base."""
+def why_unchanged(step: Train, trained: TrainingResult) -> str | None:
+    """Returns the likely cause if the trainable weights equal their base."""
     base = step.base
     names = [name for name in trained.tensors if name.startswith("trainable/") and name in base]
     if not names:
-        return
+        return None
     for end in (_FIRST_VALUES, None):
         for name in names:
             if not np.array_equal(trained.tensors[name].flat[:end], base[name].flat[:end]):
-                return
+                return None
     if trained.extra and not step.model.plan.asks:  # a user's method may send only its extras
-        return
+        return None
     schedule = step.model.plan.training.version_schedule
     if schedule and schedule.at(step.base_version) == 0:
-        cause = "training.version_schedule has reached the rate 0. Raise its over or its floor."
-    elif all(base[name].itemsize < 4 for name in names):
-        cause = f"{base[names[0]].dtype} may round the steps away. Keep the weights in float32."
-    else:
-        cause = "its gradients are 0, its steps were skipped, or its learning rate is too small."
-    _warn_once(step.assignment.run, cause)
+        return "training.version_schedule has reached the rate 0. Raise its over or its floor."
+    if all(base[name].itemsize < 4 for name in names):
+        return f"{base[names[0]].dtype} may round the steps away. Keep the weights in float32."
+    return "its gradients are 0, its steps were skipped, or its learning rate is too small."
+
+
+def warn_if_unchanged(step: Train, cause: str | None) -> None:
+    """Log a result of ``why_unchanged`` once for each run. The user must see this process's log."""
+    if cause:
+        _warn_once(step.assignment.run, cause)
 
 
 @lru_cache(maxsize=64)

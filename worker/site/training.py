@@ -19,6 +19,7 @@ from fluffle.schemas import (
 from fluffle.worker.services.answers import make_update
 from fluffle.worker.services.masker import masked_later
 from fluffle.worker.services.turn import Train
+from fluffle.worker.services.unchanged import warn_if_unchanged, why_unchanged
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.contribution import shown
 from fluffle.worker.site.held_out import HeldOut, measure
@@ -67,6 +68,7 @@ def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
     of_global = of_global._replace(overlap=site.overlap.finding)
     seed = seed_for(site.secret, model)
     trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
+    warn_if_unchanged(step, why_unchanged(step, trained))
     of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=trained.state))
     facts = {
         "worker": site.client,

@@ -28,6 +28,7 @@ from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.answers import make_update
 from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import Train
+from fluffle.worker.services.unchanged import warn_if_unchanged, why_unchanged
 from fluffle.worker.tasks.registry import use
 
 _RUN = RunStamp(run_id="one-turn", run_started=0, epoch=1)
@@ -74,4 +75,5 @@ def _train(run: RunContext, client: str) -> ClientUpdate:
     step = Train(turn, model)
     trained = train_turn(trainer, step, {})
     noise = step.job({}).streams(plan.seed).generator("noise")
+    warn_if_unchanged(step, why_unchanged(step, trained))
     return make_update(step, trained, {}, {"worker": "main"}, lambda: noise)[0]

@@ -25,6 +25,7 @@ from fluffle.worker.services.job_slot import Trainers
 from fluffle.worker.services.simulated import download_bytes
 from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import Initialise, Train
+from fluffle.worker.services.unchanged import why_unchanged
 from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
 
 WORKER = "virtual"
@@ -57,6 +58,8 @@ class Trained:
     kept: Tensors
     #: The lengths of the update's groups of tensors, if the slot has measured them.
     norms: dict[str, float] | None
+    #: Why no weight has changed. The run's process logs it, because nobody sees a slot's log.
+    unchanged: str | None
 
 
 @dataclass(slots=True)
@@ -87,7 +90,7 @@ class Training:
         if self.begun is not None:
             arrives = self.trained_at + self.begun.outcome.upload_s(payload_bytes(update.tensors))
             update = update.model_copy(update={"slot_s": arrives - self.begun.at})
-        return Trained(update, kept, norms)
+        return Trained(update, kept, norms, why_unchanged(self.step, trained))
 
     def _noise(self) -> np.random.Generator:
         # Everybody who knows the seed can compute this noise, so the noise protects no data. A

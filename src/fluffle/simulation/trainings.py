@@ -18,6 +18,7 @@ from fluffle.worker.engines.registry import engine_of, make_trainer
 from fluffle.worker.services.answers import load_state
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.turn import Train
+from fluffle.worker.services.unchanged import warn_if_unchanged
 from fluffle.worker.training.interface import LaneTrainer
 
 #: An update, and the state that the client keeps.
@@ -108,6 +109,7 @@ def _received(step: Train, result: Trained | BaseException) -> UpdateAndState:
     """Returns a result as the aggregator takes it. Raises: the result, if it is an error."""
     if isinstance(result, BaseException):
         raise result
+    warn_if_unchanged(step, result.unchanged)
     update = result.update
     if result.norms is not None:
         tensors = Measured(update.tensors, result.norms, step.model.tensors, update.sends)

@@ -55,6 +55,7 @@ def test_a_mask_of_release_040_keeps_its_result_with_weights_of_zeros(said) -> N
     task = task_of(model, TAGGED, loss=lambda o, y: F.cross_entropy(o.mT, y, ignore_index=0))
     assert_same(*(turn(task, micro_batch_size=size, learning_rate=0.5) for size in (None, 2)))
     assert "as release 0.4.0 did. State what it divides by" in str(said)
+    assert "(batch[1] != 0).sum()" in str(said)
 
 
 def test_padding_that_no_trial_batch_has_keeps_its_result() -> None:
@@ -273,7 +274,39 @@ def test_weight_decay_is_short_for_the_parameter() -> None:
 
 
 def test_a_training_that_changes_no_weight_is_named_once(tmp_path, said) -> None:
-    keys = {"clock": "virtual", "slots": 1, "progress": False, "clients": 2, "versions": 4}
+    keys = {"clock": "virtual", "slots": 2, "progress": False, "clients": 2, "versions": 4}
     fl.run(task=task_of(), out=tmp_path, version_schedule={"kind": "linear", "over": 1}, **keys)
     (line,) = (one for one in said if "changed no weight" in one)
     assert "version_schedule has reached the rate 0" in line
+
+
+def test_the_advised_batch_weight_fits_a_dict(said) -> None:
+    items = [{"input": x, "target": y} for x, y in zip(*TAGGED, strict=True)]
+    task = task_of(nn.Linear(4, 3), items, loss=masked, ignore_index=0)
+    trainer_of(task, micro_batch_size=2)
+    assert any("lambda batch: (batch['target'] != 0).sum()" in one for one in said)
+
+
+def test_a_loss_with_weights_takes_one_squeezed_output() -> None:
+    class Squeezed(nn.Sequential):
+        def forward(self, x: Any) -> Any:
+            return super().forward(x).squeeze()
+
+    loss = nn.BCEWithLogitsLoss(pos_weight=torch.tensor([2.0]))
+    task = task_of(Squeezed(flat(1)), (X, Y % 2), loss=loss)
+    assert_same(turn(task), turn(task, micro_batch_size=7))
+
+
+def test_a_refused_batch_names_the_axis_or_the_label() -> None:
+    class Moved(nn.Linear):
+        def forward(self, x: Any) -> Any:
+            return super().forward(x).movedim(-1, 1)
+
+    for data in (TAGGED, (TAGGED[0], TAGGED[1] * 5)):
+        with pytest.raises(fl.UserError, match=r"return logits.movedim\(-1, 1\)"):
+            turn(task_of(nn.Linear(4, 11), data))
+        turn(task_of(Moved(4, 11), data))
+    items = [(x, y, 0) for x, y in ITEMS]
+    with pytest.raises(fl.UserError, match="set label="):
+        turn(task_of(data=items))
+    turn(task_of(data=items, label=1))

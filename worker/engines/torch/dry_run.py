@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
@@ -24,7 +24,6 @@ from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import leaves, named_leaves
 from fluffle.worker.engines.torch.adapters import warning_of_base
-from fluffle.worker.engines.torch.batches import TorchBatch
 from fluffle.worker.engines.torch.earlier import adapted, warnings_of
 from fluffle.worker.engines.torch.frozen import checksums
 from fluffle.worker.engines.torch.lightning import REMEDY
@@ -34,7 +33,12 @@ from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.try_metrics import try_metrics
-from fluffle.worker.engines.torch.try_outputs import check_targets, doubt_counted, doubt_outputs
+from fluffle.worker.engines.torch.try_outputs import (
+    advice,
+    check_targets,
+    doubt_counted,
+    doubt_outputs,
+)
 from fluffle.worker.engines.torch.understood import (
     check_label,
     tell_of_label,
@@ -149,8 +153,8 @@ def _doubt_parts(probe: Probe, has_micro_batches: bool) -> None:
     sizes = (one.element_size() for one in objective.model.parameters())
     is_coarse = objective.task.mixed_precision or min(sizes) < 4
     remedy = (
-        "State what the loss divides by, as in batch_weight=lambda batch: (batch[1] != -100).sum()"
-        ", or batch_weight='examples'."
+        f"State what the loss divides by, as in {probe.weight_example()}, "
+        "or batch_weight='examples'."
     )
     share = probe.difference(of_gradients=True)
     if share is None and is_open:
@@ -254,7 +258,7 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
         try:
             with trainer.objective.allowing(size), trainer.objective.precision():
                 outputs = trainer.objective.predict(batch)
-                check_targets(probe, outputs, batch.y)
+                check_targets(probe, outputs, batch)
                 loss = trainer.objective.loss_of(batch, outputs)
         except UserError:
             raise
@@ -270,7 +274,7 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
                 raise
             raise UserError(
                 f"{part}(): the model or the loss does not accept a batch of {_shown(batch.x, 'x')}"
-                f" and {_shown(batch.y, 'y')}: {line}{_advice(batch)}"
+                f" and {_shown(batch.y, 'y')}: {line}.{advice(trainer.objective, batch)}"
             ) from error
         if probe.training:
             if not loss.requires_grad:
@@ -288,12 +292,6 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
                 )
     _check_unchanged(trainer.model, before, flags)
     return dict.fromkeys(trainer.objective.measured(batch, size, loss), 0.0)
-
-
-def _advice(batch: TorchBatch) -> str:
-    if isinstance(batch.x, Mapping) and "input_ids" in batch.x:
-        return ". A model from transformers computes its own loss: return model(**batch) in step()."
-    return ""
 
 
 def _flags_of(model: nn.Module) -> dict[tuple[str, str], object]:

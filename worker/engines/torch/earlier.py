@@ -289,7 +289,7 @@ def _find_weight(probe: Probe, objective: _Objective) -> None:
         objective.watches = divisors[0] < divisors[1] or not divisors[0]
         return
     elif divisors[0] < divisors[1] and (probe.difference() or 0.0) < max(by_examples, _EXACT):
-        statement = "what it divides by, as in batch_weight=lambda batch: (batch[1] != -100).sum()"
+        statement = f"what it divides by, as in {probe.weight_example()}"
     else:
         objective.watches = False
         return

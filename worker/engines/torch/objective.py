@@ -196,6 +196,8 @@ class Objective:
                 "the examples have no target. Return items (x, y), name their target with label=, "
                 "or compute the loss in step(model, batch)."
             )
+        if not self.has_own_loss and getattr(outputs, "ndim", None) == 0:
+            outputs = outputs[None]  # the loss's weights do not fit one squeezed output
         fitted = Compared(outputs, self._fitted(batch.y, outputs))
         plain = Compared(self._given_outputs, given_targets(batch))
         arguments = self._arguments("the loss", self._loss, plain, fitted)

@@ -43,6 +43,17 @@ class Probe:
         clients = max(1, self.objective.task.clients) if self.training else 1
         return np.arange(min(self.size, math.ceil(len(self.batches) / clients)), dtype=np.int32)
 
+    def weight_example(self) -> str:
+        """Returns code for a message: a ``batch_weight`` that counts this task's targets."""
+        with seeded(self.seed):
+            form = self.batch().form
+        if form is None or form.label is None:
+            return "batch_weight=lambda batch: …"
+        is_attribute = hasattr(form.given, str(form.label)) and not hasattr(form.given, "keys")
+        y = f"batch.{form.label}" if is_attribute else f"batch[{form.label!r}]"
+        shifted = f" (for next tokens, count {y}[:, 1:])" * (form.label == "labels")
+        return f"batch_weight=lambda batch: ({y} != {self.objective.ignored}).sum(){shifted}"
+
     def batch(self) -> TorchBatch:
         """Returns the trial batch. The caller seeds the generators."""
         batch = self.batches.take(self.indices)

@@ -10,12 +10,14 @@ import torch
 
 from fluffle.base.generators import seeded
 from fluffle.schemas import UserError
+from fluffle.schemas.criterion import NAMED
 from fluffle.worker.checks.batch_means import Array, doubt_means, examples_to_try
 from fluffle.worker.engines.torch.objective import Compared
 from fluffle.worker.engines.torch.process import device
 from fluffle.worker.engines.torch.tensors import tensor_of, view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.metrics.kinds import OverAll
+from fluffle.worker.metrics.regression import REGRESSION
 from fluffle.worker.training.model_trainer import test_indices
 
 
@@ -55,4 +57,5 @@ def _doubt(trainer: TorchTrainer, functions: dict[str, Any]) -> None:
             break
     if seen and all(isinstance(one, torch.Tensor) for one in seen):
         with seeded(trainer.plan.seed), torch.no_grad():
-            doubt_means({name: partial(value, name) for name in functions}, *map(view_of, seen))
+            values = {name: partial(value, name) for name in functions}
+            doubt_means(values, view_of(seen[0]), view_of(seen[1]), (*NAMED, *REGRESSION))

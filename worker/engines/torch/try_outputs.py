@@ -14,6 +14,8 @@ from fluffle.worker.aliases import Nested
 from fluffle.worker.checks.missing_values import example_with
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import is_structured
+from fluffle.worker.engines.torch.batches import TorchBatch
+from fluffle.worker.engines.torch.objective import Objective
 from fluffle.worker.engines.torch.predictions import THRESHOLDS, aligned
 from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.tensors import view_of
@@ -25,11 +27,11 @@ _FACTORS = (16.0, -16.0)
 _OF_LABELS = (nn.BCEWithLogitsLoss, nn.BCELoss, nn.MultiLabelSoftMarginLoss)
 
 
-def check_targets(probe: Probe, outputs: Nested, y: Nested) -> None:
+def check_targets(probe: Probe, outputs: Nested, batch: TorchBatch) -> None:
     """Check the targets before the loss gets them: on a GPU, a wrong class would end the process.
     Raises: UserError.
     """
-    objective = probe.objective
+    objective, y = probe.objective, batch.y
     if not (isinstance(outputs, torch.Tensor) and isinstance(y, torch.Tensor)):
         return
     if objective.is_loss(nn.SoftMarginLoss, nn.HingeEmbeddingLoss):
@@ -52,8 +54,22 @@ def check_targets(probe: Probe, outputs: Nested, y: Nested) -> None:
             )
             _refuse(probe, y, lambda labels: labels % 1 != 0, rule)
         rule = f"the model has {shape[1]} outputs, so labels must be 0 to {shape[1] - 1}."
-        more = " PyTorch takes the classes from axis 1." * (len(shape) > 2)
+        more = advice(objective, batch) if len(shape) > 2 else ""
         _refuse(probe, y, lambda labels: (labels < 0) | (labels >= shape[1]), rule + more)
+
+
+def advice(objective: Objective, batch: TorchBatch) -> str:
+    """Returns what may help if the model or the loss refuses this batch."""
+    if isinstance(batch.x, dict) and "input_ids" in batch.x:
+        return " A model from transformers computes its own loss: return model(**batch) in step()."
+    if objective.takes_classes and getattr(objective.tracked_outputs, "ndim", 0) > 2:
+        return (
+            " PyTorch takes the classes from axis 1. If they are on the last axis, let the model "
+            "return logits.movedim(-1, 1)."
+        )
+    if batch.form and isinstance(batch.form.given, list | tuple) and len(batch.form.given) > 2:
+        return " If y is not the label, set label= to its position in both items and batches."
+    return ""
 
 
 def _refuse(probe: Probe, y: torch.Tensor, is_wrong: Any, rule: str) -> None:
