@@ -242,7 +242,8 @@ def _check_fits(model: Any, tokenizer: Any, classes: Sequence[str], name: str) -
     if classes and (model.can_generate() or model.config.num_labels != len(classes)):
         raise UserError(
             f"the texts have {len(classes)} classes. Load the model with "
-            f"AutoModelForSequenceClassification and num_labels={len(classes)}."
+            f"AutoModelForSequenceClassification and num_labels={len(classes)}. To predict a "
+            "number instead, use fl.torch_task with step=lambda model, batch: model(**batch)."
         )
     if not classes:
         _check_continues(model.config, name)
