@@ -430,8 +430,10 @@ class Coordinator:
             yield from self._closed(update.update_id, now)
             return
         update = verdict.update
+        record = verdict.record
         if uses_time(self._strategy):
             update = update.model_copy(update={"arrived_s": self.elapsed_s(now)})
+            record = UpdateRecord.of(update, record.staleness, record.norms)
         if self.version == 0 and is_built_in(self.experiment):
             yield from self._reject_first_outlier(update)
         yield Hold(update.update_id)
@@ -442,7 +444,7 @@ class Coordinator:
             self.turns.site_stops(update.client)
             self.turns.site_trains(update.client, self.version, now + QUIET_S)
         self.turns.admit_again(self._failures.succeeded(update.worker))
-        self.buffer.add(update, verdict.record)
+        self.buffer.add(update, record)
         self._timers.hold(now)
         if self.experiment.awaits_trainings:
             self._timers.await_trainings(now)
