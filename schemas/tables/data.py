@@ -63,7 +63,7 @@ class TaskTable(PlanTable):
     stratify: bool | None = None
     #: The class whose recall, precision and f1 are reported, by its name or its number. Default:
     #: class 1 of two classes, or the mean over more classes.
-    positive: Annotated[str, Field(max_length=200)] | int | None = None
+    positive: Annotated[str, Field(max_length=200)] | int | bool | None = None
     #: Keyword arguments of your own task.
     parameters: KeywordArguments | None = None
 

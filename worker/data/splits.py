@@ -168,9 +168,10 @@ def numbered_groups(groups: Array) -> tuple[Array, Array]:
     spellings, rows = np.unique(groups.astype(np.str_), return_inverse=True)
     forms = [*map(alike, spellings.tolist())]
     if gaps := [place for place, form in enumerate(forms) if form in _NO_NAMES]:
+        cell = str(spellings[gaps[0]])
         raise UserError(
-            f"example {np.argmax(rows == gaps[0]) + 1:,} has no group, but "
-            f"{str(spellings[gaps[0]])!r}. Give it one, or leave it out with drop_rows_with=."
+            f"example {np.argmax(rows == gaps[0]) + 1:,} has no group, but {cell!r}. Give it one, "
+            f"or leave it out; in a reader, with drop_rows_with={{COLUMN: [{cell!r}]}}."
         )
     names, places = np.unique(forms, return_inverse=True)
     return names, places[rows]

@@ -27,7 +27,9 @@ def frame_sheet(frame: Any) -> Sheet:
     elif hasattr(frame, "to_arrow") and hasattr(frame, "columns"):
         table = frame.to_arrow()
     else:
-        remedy = " Pass pandas.DataFrame(…) of it." if isinstance(frame, Mapping | list) else ""
+        remedy = ""
+        if isinstance(frame, Mapping | list) or hasattr(frame, "iloc"):
+            remedy = " Pass pandas.DataFrame(…) of it, or for one row, pandas.DataFrame([row])."
         raise UserError(
             "the table must be a data frame of pandas, Polars or Arrow, not a "
             f"{type(frame).__name__}.{remedy}"

@@ -106,7 +106,10 @@ class ColumnRequest:
         if not self.targets and not self.only_inputs:
             raise UserError("target= is empty. Name the column to learn.")
         if not all(isinstance(name, str | None) for name in (self.group, self.time)):
-            raise UserError("group= and time= name one column. Give values to split() instead.")
+            raise UserError(
+                "group= and time= name one column. Join several columns into one, or give split() "
+                "a value for each row."
+            )
         if self.decimal not in (None, ".", ","):
             raise UserError(f"decimal={self.decimal!r} must be '.' or ','")
         if self.target_kind not in (None, "classes", "numbers"):

@@ -28,7 +28,7 @@ from fluffle.worker.data.declared import (
 from fluffle.worker.data.description import described
 from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.partitions import noisy, partition, tell_of_others
-from fluffle.worker.data.spellings import are_numbers
+from fluffle.worker.data.spellings import are_numbers, places_among
 from fluffle.worker.data.splits import validation_examples
 from fluffle.worker.data.structure import (
     Examples,
@@ -418,8 +418,10 @@ def positive_of(task: Task) -> int | None:
     if positive is None:
         return None
     classes = classes_of(task)
-    if str(positive) in classes:
-        return classes.index(str(positive))
+    if (place := places_among([str(positive)], classes)[0]) is not None:
+        return place
+    if isinstance(positive, bool) and not classes:
+        return int(positive)
     if str(positive).isdecimal() and not (classes and are_numbers(classes)):
         return int(positive)
     known = printable(", ".join(classes), 200) or "they have no names, so write a number"

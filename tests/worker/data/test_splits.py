@@ -13,11 +13,11 @@ import pytest
 from PIL import Image
 
 import fluffle as fl
-from fluffle.schemas.tables.data import PartitionTable
-from fluffle.worker.checks.held_out import check_auc_can_decide, doubts_about_parts
+from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.worker.checks.held_out import doubts_about_auc, doubts_about_parts
 from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.times import as_times
-from fluffle.worker.tasks.task import examples_of
+from fluffle.worker.tasks.task import examples_of, positive_of
 
 
 def visits(rng: np.random.Generator, count: int = 300) -> pd.DataFrame:
@@ -87,6 +87,16 @@ def test_each_clients_latest_rows_are_held_out(form: str | None) -> None:
         assert train.x[train.owners == ward, 1].max() < test.x[test.owners == ward, 1].min()
 
 
+@pytest.mark.parametrize(
+    "clock", [" %H:%M", ":%H:%M:%S", " %I:%M %p", " %H:%M UTC", "T%H:%M+00:00"]
+)
+def test_dates_are_read_as_programs_write_them(clock: str) -> None:
+    seconds = np.random.default_rng(0).integers(10**7, 3 * 10**7, 100) * 60
+    for date in ("%Y-%m-%d", "%d.%m.%y", "%m/%d/%y", "%d/%m/%Y", "%d%b%Y", "%B %d, %Y"):
+        texts = pd.to_datetime(seconds, unit="s").strftime(date + clock)
+        np.testing.assert_array_equal(as_times(np.array(texts), "day"), seconds)
+
+
 def test_any_text_is_a_time_or_is_refused() -> None:
     rng = np.random.default_rng(0)
     pieces = ["2024", "0001", "-", "-", ".", "/", "1", "12", "31", " ", "T", "08:00", "+", "٣", "e"]
@@ -115,7 +125,10 @@ def test_pictures_have_their_group_in_their_path(tmp_path: Path) -> None:
         ({"groups": "patient"}, "give the reader group="),
         ({"groups": [1, None, 3]}, "example 2 has no group"),
         ({"groups": [1, 1, 1]}, "on one side"),
-        ({"times": ["01/02/2024"] * 3}, "no time that can be sorted"),
+        ({"times": ["01/02/2024"] * 3}, "which part of '01/02/2024' is the day"),
+        ({"times": ["13/02/2024", "02/13/2024", "02/14/2024"]}, "unlike the others"),
+        ({"times": ["12.2023", "01.2024", "02.2024"]}, "a date or a number"),
+        ({"times": ["31122023", "1012024", "02012024"]}, "a date or a number"),
         ({"stratify": True}, "needs one class"),
         ({"test": None, "fold": 3, "folds": 3}, "fold= is 0 to 2"),
     ],
@@ -134,9 +147,17 @@ def test_a_rare_class_is_among_the_validation_examples_or_a_line_says_how() -> N
         if not pair[1][task._held_out].any():
             lacking += 1
             assert "lack the class 1. Set task.stratify" in next(doubts_about_parts(task))
-            with pytest.raises(fl.UserError, match="same class"):
-                check_auc_can_decide(task)
+            assert "no version will be the best. Set task.stratify" in next(doubts_about_auc(task))
     assert lacking
+
+
+@pytest.mark.parametrize(
+    ("labels", "positive"), [([True, False], True), (["TRUE", "FALSE"], True), (["b", "a"], "B")]
+)
+def test_the_positive_class_may_be_written_as_pandas_shows_it(labels: Any, positive: Any) -> None:
+    data = fl.read_frame(pd.DataFrame({"a": 1, "y": labels}), target="y")
+    given = TaskTable(positive=positive).positive
+    assert positive_of(task_of(data, data, _fluffle_positive=given)) == data.y[0]
 
 
 def test_a_description_reaches_other_processes_and_copied_arrays_get_a_warning() -> None:

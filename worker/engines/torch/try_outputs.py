@@ -54,7 +54,8 @@ def check_targets(probe: Probe, outputs: Nested, batch: TorchBatch) -> None:
             )
             _refuse(probe, y, lambda labels: labels % 1 != 0, rule)
         rule = f"the model has {shape[1]} outputs, so labels must be 0 to {shape[1] - 1}."
-        more = advice(objective, batch) if len(shape) > 2 else ""
+        numbering = " A reader numbers the classes from 0 if you list them in classes=[…]."
+        more = advice(objective, batch) if len(shape) > 2 else numbering
         _refuse(probe, y, lambda labels: (labels < 0) | (labels >= shape[1]), rule + more)
 
 
