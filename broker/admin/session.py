@@ -41,8 +41,8 @@ def count(queue: str, found: list[int]) -> Callable[[BlockingChannel], None]:
 class NoAnswer(Exception):
     """The broker did not answer in time. The connection can no longer be used."""
 
-    def __init__(self, seconds: float = ANSWER_S) -> None:
-        super().__init__(f"no answer within {seconds:.0f} s")
+    def __init__(self, seconds: float | None = None) -> None:
+        super().__init__(f"no answer within {seconds or ANSWER_S:.0f} s")
 
 
 class Session:
@@ -58,14 +58,14 @@ class Session:
         self,
         action: Callable[[BlockingChannel], None],
         last: bool = False,
-        seconds: float = ANSWER_S,
+        seconds: float | None = None,
     ) -> str | None:
         """Try an action; returns the broker's reason for refusing it, or None if it is allowed.
 
         last: whether this is the session's last action. An action on a stream must be the last one:
         while a channel closes, pika rejects the messages that still arrive. Streams do not support
         rejections, so the broker then closes the connection.
-        seconds: how long the action may take.
+        seconds: how long the action may take. Default: ``ANSWER_S``.
         Raises: NoAnswer. If the broker did not answer an earlier action, NoAnswer is raised at
         once.
         """
@@ -90,19 +90,19 @@ class Session:
             abort(self.connection)
 
     @contextmanager
-    def _in_time(self, seconds: float = ANSWER_S) -> Iterator[None]:
+    def _in_time(self, seconds: float | None = None) -> Iterator[None]:
         """Limit the time of a call. pika waits forever, unless an exception ends its loop."""
         if self._useless:
             raise NoAnswer
         loop = loop_of(self.connection)
-        alarm = loop.call_later(seconds, partial(self._give_up, seconds))
+        alarm = loop.call_later(seconds or ANSWER_S, partial(self._give_up, seconds))
         try:
             yield
         finally:
             if self.connection.is_open:
                 loop.remove_timeout(alarm)
 
-    def _give_up(self, seconds: float) -> None:
+    def _give_up(self, seconds: float | None) -> None:
         self._useless = True
         raise NoAnswer(seconds)
 
