@@ -14,7 +14,7 @@ from fluffle.aggregator.ledger.facts.absent_clients import absent_clients
 from fluffle.aggregator.ledger.facts.decline import decline_of
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
 from fluffle.aggregator.ledger.facts.imbalance import imbalance_of
-from fluffle.aggregator.ledger.facts.long_updates import long_updates
+from fluffle.aggregator.ledger.facts.lengths import is_unchanged, long_updates
 from fluffle.aggregator.ledger.facts.personal import personal
 from fluffle.aggregator.ledger.facts.privacy import privacy_of
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -61,6 +61,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "failed_clients": [asdict(client) for client in failed],
         "absent_clients": [asdict(clients) for clients in absent_clients(ledger, failed)],
         "long_updates": long_updates(ledger),
+        "unchanged": is_unchanged(ledger),
         "imbalance": asdict(imbalance) if imbalance else None,
         "accuracy": now.metrics.get("accuracy"),
         "loss": now.metrics.get("loss"),

@@ -209,7 +209,9 @@ def test_no_deadline_lets_the_hostile_updates_through_that_a_rule_is_to_withstan
     rule: dict[str, Any], least: int
 ) -> None:
     # Given a run whose first updates are hostile, as many as the rule has to withstand
-    driver = Driver(aggregation={"deadline_s": 10.0, **rule}, task={"clients": 12})
+    driver = Driver(
+        aggregation={"deadline_s": 10.0, **rule}, task={"clients": 12}, admission={"norm_factor": 0}
+    )
     bad = rule.get("byzantine_updates", 1)
     assert driver.experiment.min_updates == least
     for sent in range(1, least):

@@ -109,6 +109,13 @@ def test_a_site_whose_updates_are_always_far_longer_is_named(tmp_path):
     assert "far longer than the others': client x (30 ×)" in warning
 
 
+def test_a_run_whose_updates_change_nothing_says_so(tmp_path):
+    run = sites(tmp_path, "abc")
+    train(run, "abc", factor=0)
+    (warning,) = participation_warnings(ended(run))
+    assert "no update has changed a weight" in warning
+
+
 def test_the_deadline_waits_for_a_site_at_work_but_not_for_one_that_is_gone(tmp_path):
     run = sites(tmp_path, "abc")
     train(run, "ab")

@@ -92,8 +92,9 @@ class Split:
         texts = (f"{self.seed}:{name}".encode(errors="replace") for name in names.tolist())
         lots = np.array([int.from_bytes(hashlib.sha256(text).digest()[:6]) for text in texts])
         lots = lots / 2**48
-        chosen: Mask = np.floor(lots * self.folds) == self.fold if self.folds else lots < self.test
-        return chosen
+        if self.test is not None:
+            return lots < self.test
+        return np.asarray(np.floor(lots * (self.folds or 1)) == self.fold)
 
     def _evenly(self, strata: list[Array]) -> Mask:
         """Takes evenly spaced units of the shuffled strata, so each has its share within one."""

@@ -13,6 +13,7 @@ _EXPLAINED_CLIENTS = 3
 _NAMED_CLIENTS = 20
 #: Shown instead of the stored reason, which reads as if the update had been rejected as late.
 _UNUSED = "unused: the run ended before the update's buffer closed"
+_UNCHANGED = "no update has changed a weight. The log of the trainings names the cause."
 
 
 def participation_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -25,6 +26,7 @@ def participation_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         *_absent_client_rows([one for one in absent if one["reason"] != FAILED]),
         *([("weights", str(Imbalance(**imbalance)))] if imbalance else []),
         *_long_update_rows(summary.get("long_updates") or {}),
+        *([("not trained", _UNCHANGED)] if summary.get("unchanged") else []),
     ]
 
 

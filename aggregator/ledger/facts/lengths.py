@@ -1,4 +1,4 @@
-"""Finds clients whose counted updates are always far longer than those of the others."""
+"""Finds counted updates that are always far longer than the others, or that change nothing."""
 
 from __future__ import annotations
 
@@ -16,6 +16,13 @@ SELECT client, examples, length, AVG(length), MIN(version) FROM (
     WHERE version > 0 AND examples > 0 AND json_valid(norms)
 ) WHERE length > 0 GROUP BY client
 """
+
+
+def is_unchanged(ledger: LedgerReader) -> bool:
+    """Returns whether all counted updates are known to have the length 0."""
+    longest = "SELECT MAX(json_extract(norms, '$.trainable')) FROM updates"
+    ((length,),) = ledger.query(f"{longest} WHERE version > 0 AND json_valid(norms)")
+    return length == 0 and not ledger.experiment.samples_secretly
 
 
 def long_updates(ledger: LedgerReader) -> dict[str, float]:
