@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from itertools import product
 
 import pytest
 
@@ -24,8 +25,15 @@ EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["option
 WITHOUT_TENSORFLOW = ("aggregator", "torch", "torch-base")
 LOCKS = ("cpu build dev", "gpu build dev", "extras", "cpu build", "gpu build", *WITHOUT_TENSORFLOW)
 
+#: Each platform and each Python once. The other pairs are tried every night.
+SAMPLE = set(zip((*PLATFORMS, PLATFORMS[0]), PYTHONS, strict=True))
+
 on_every_platform = pytest.mark.parametrize(
-    ("platform", "python"), [(platform, python) for platform in PLATFORMS for python in PYTHONS]
+    ("platform", "python"),
+    [
+        pytest.param(*pair, marks=() if pair in SAMPLE else pytest.mark.nightly)
+        for pair in product(PLATFORMS, PYTHONS)
+    ],
 )
 
 
