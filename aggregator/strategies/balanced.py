@@ -4,11 +4,12 @@ The strategy remembers the last delta of every client, and moves along their mea
 
     x <- x + eta sum_i p_i a_i Delta_i + sum_{i in buffer} c_i (a_i Delta_i - a'_i Delta'_i)
 
-    p_i = n_i / sum_j n_j,   eta = min(1, gain / T),   c_i = p_i (1 - eta) / 2
+    p_i = n_i / sum_j n_j,   eta = min(1, gain / T),   c_i = p_i (1 - eta) (1/2 + W)
 
 a_i is the part of a delta that is still ahead, as in ``paced``. T is the usual delay of the deltas
 in versions. Delta'_i is the client's earlier delta, so the second sum lets news act at once. If the
 model stands still, all a_i are 1 and the second sum is 0. So the model ends where FedAvg ends.
+W clients wait for a turn for each one that trains, and its news stand in for theirs.
 While all clients answer for each version, each step is FedAvg's.
 
 On a quadratic, let a training go the part h of the way to the optimum. Equal delays swing most
@@ -23,7 +24,7 @@ benchmarks/defaults compares the strategy with synchronous rounds.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal
 
@@ -49,18 +50,19 @@ MAX_CLIENTS = 500
 MAX_FOR_EACH_TRAINING = 4
 
 
-def _next_version(state: State) -> State:
+def _next_version(state: State, waiting: int) -> State:
     memory = Memory(state)
     if not memory.counting:  # only sites that have left have answered
         return memory.moved_by([])
     delay = _delay(memory)
     eta = min(1.0, _gain(memory.trail, delay) / delay)
     # The shares are too large until all clients have answered.
-    answered = memory.answered()
+    known_waiting = min(waiting, max(0, len(memory.counting) - memory.training))
+    weight_of_news = memory.answered() / 2 + known_waiting / memory.training
     terms: Terms = []
     for entry, last in memory.counting.items():
         share = memory.share(last)
-        correction = answered * share * (1 - eta) / 2 if entry in memory.new else 0.0
+        correction = weight_of_news * share * (1 - eta) if entry in memory.new else 0.0
         terms += memory.ahead(eta * share + correction, memory.unusual.get(entry, last))
         terms += memory.ahead(-correction, memory.before.get(entry))
     return memory.moved_by(terms)
@@ -71,8 +73,9 @@ def _delay(memory: Memory) -> float:
     roots = []
     for last in memory.counting.values():
         staleness = last.note.staleness
-        # A delta is used until its client answers again.
-        period = max(staleness + 1, len(memory.counting) / memory.updates)
+        # A delta is used until its client answers again. The wait for a turn does not count: it
+        # is random, and such a delay only smooths the mean.
+        period = max(staleness + 1, min(len(memory.counting), memory.training) / memory.updates)
         delay = staleness + (period + 1) / 2
         # Clients that start from the same version all lead to the same point, also the first ones.
         delay = max(delay, memory.training / memory.updates)
@@ -98,7 +101,7 @@ class Balanced(Plain):
     max_cache_bytes: int
     #: Makes the versions of a run whose deltas cannot be remembered.
     otherwise: Strategy
-    formula: Callable[[State], State] = _next_version
+    formula: Literal[1, 2] = 2
 
     def init(self, weights: Tensors) -> State:
         """Returns the state at version 0. It decides for the whole run whether to remember."""
@@ -130,7 +133,12 @@ class Balanced(Plain):
 
     def step(self, state: State) -> State:
         """Make the next version."""
-        return self.formula(state) if remembers(state) else self.otherwise.step(state)
+        if not remembers(state):
+            return self.otherwise.step(state)
+        if self.formula == 1:
+            return first_formula(state)
+        # Sites are in both numbers, so a replay has the same difference, whoever has joined.
+        return _next_version(state, waiting=self.clients - self.training)
 
 
 def remembers(state: State) -> bool:
@@ -180,6 +188,5 @@ class BalancedParameters(PacedKeys):
         if experiment.participation.mode == "cohort":
             return FedOpt(Sgd(1.0), "examples", constant)
         most = round(MB * self.max_cache_mb)
-        formula = first_formula if self.formula == 1 else _next_version
         paced = self.paced(experiment)
-        return Balanced(experiment.everybody, experiment.in_flight, most, paced, formula)
+        return Balanced(experiment.everybody, experiment.in_flight, most, paced, self.formula)
