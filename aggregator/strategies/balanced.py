@@ -15,7 +15,8 @@ While all clients answer for each version, each step is FedAvg's.
 On a quadratic, let a training go the part h of the way to the optimum. Equal delays swing most
 easily, and are stable while gain * h < 1.7. Rounds need h < 2, so a gain of 1 is stable almost
 wherever rounds are. A swing turns the path by more than a right angle in T versions. So only a path
-that turns less gets more: gain = 1 + 2 cos^3 of this angle.
+that turns less gets more: gain = sqrt(1 + W) + 2 cos^3 of this angle. The deltas of waiting clients
+have random ages, which damps a swing.
 
 Values that are not trained (batch-norm statistics) are averaged with the weights p_i.
 benchmarks/defaults compares the strategy with synchronous rounds.
@@ -55,10 +56,11 @@ def _next_version(state: State, waiting: int) -> State:
     if not memory.counting:  # only sites that have left have answered
         return memory.moved_by([])
     delay = _delay(memory)
-    eta = min(1.0, _gain(memory.trail, delay) / delay)
+    idle = min(waiting, max(0, len(memory.counting) - memory.training)) / memory.training
+    gain = math.sqrt(1 + idle) + _gain_of_path(memory.trail, delay)
+    eta = min(1.0, gain / delay)
     # The shares are too large until all clients have answered.
-    known_waiting = min(waiting, max(0, len(memory.counting) - memory.training))
-    weight_of_news = memory.answered() / 2 + known_waiting / memory.training
+    weight_of_news = memory.answered() / 2 + idle
     terms: Terms = []
     for entry, last in memory.counting.items():
         share = memory.share(last)
@@ -84,11 +86,11 @@ def _delay(memory: Memory) -> float:
     return root * root
 
 
-def _gain(trail: Trail, delay: float) -> float:
+def _gain_of_path(trail: Trail, delay: float) -> float:
     cosine = trail.cosine(delay)
     if cosine is None:  # the path is too short to tell
-        return 2.0
-    return 1 + 2 * max(0.0, cosine * cosine * cosine)
+        return 1.0
+    return 2 * max(0.0, cosine * cosine * cosine)
 
 
 @dataclass(frozen=True, slots=True)

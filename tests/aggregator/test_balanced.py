@@ -117,6 +117,25 @@ def test_the_step_is_stable_on_a_quadratic_with_equal_delays(clients, part):
     assert errors[-clients:].max() < 0.05 * errors.max()
 
 
+@pytest.mark.parametrize("clients", [20, 30, 60])
+@pytest.mark.parametrize("part", [0.3, 1.2])
+def test_the_step_is_stable_if_clients_wait_for_their_turns(clients, part):
+    rng = np.random.default_rng(0)
+    optima = rng.normal(0, 100, (clients, FEATURES))
+    optima += 1 - optima.mean(0)
+    strategy = Balanced(clients, 15, MB, Paced(15, 3))
+    state = strategy.init({KEY: np.zeros(FEATURES)})
+    versions = [weights(state)]
+    for version in range(300):
+        staleness = min(version, 4)
+        chosen = rng.choice(clients, 3, replace=False)
+        sent = [update(str(c), part * (optima[c] - versions[-1 - staleness])) for c in chosen]
+        state = step(strategy, state, *sent, staleness=staleness)
+        versions.append(weights(state))
+    errors = distance(np.array(versions), 1)
+    assert errors[-20:].max() < 0.05 * errors.max()
+
+
 @pytest.mark.parametrize("bad", range(4))
 @pytest.mark.parametrize("length", [20, 1000])
 def test_one_bad_update_does_no_more_harm_than_in_a_round(bad, length):
