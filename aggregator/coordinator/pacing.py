@@ -20,8 +20,10 @@ from fluffle.schemas.consistency.decisions import UNIFORM
 LARGE_SHARE = 0.2
 #: The smallest allowance, in trainings of a usual client.
 LAPS = 3
-#: With this allowance for every 1,000 versions of the run, a large client answers 20 times.
-_PER_THOUSAND = 50
+#: The allowance lets a large client answer about this many times in a run.
+_ANSWERS = 20
+#: The run's versions count in whole steps, so that a somewhat longer run begins in the same way.
+_STEP = 200
 
 
 def allowance(experiment: Experiment, is_rationed: bool = False) -> float:
@@ -40,9 +42,8 @@ def allowance(experiment: Experiment, is_rationed: bool = False) -> float:
     if not has_default_pace or experiment.everybody > MAX_CLIENTS:
         return math.inf
     least = LAPS * experiment.in_flight / experiment.quorum
-    # In whole thousands, so that a somewhat longer run begins with the same versions.
-    thousands = 0 if is_rationed else experiment.experiment.versions // 1000
-    return max(least, _PER_THOUSAND * thousands)
+    versions = 0 if is_rationed else experiment.experiment.versions // _STEP * _STEP
+    return max(least, versions / _ANSWERS)
 
 
 class Pacing:
