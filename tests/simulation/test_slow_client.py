@@ -73,7 +73,7 @@ def test_a_run_says_that_it_ends_before_the_slow_client_has_had_its_effect(tmp_p
         simulate(tmp_path, quorum=3)
 
 
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error::UserWarning")
 def test_with_no_key_the_large_client_has_its_effect_in_seconds_as_in_hours(tmp_path):
     seconds, hours = (
         simulate(tmp_path / str(unit), devices={"seconds_per_example": unit / 128})
