@@ -39,7 +39,9 @@ def allowance(experiment: Experiment, is_rationed: bool = False) -> float:
         and experiment.aggregation.quorum is None
         and experiment.privacy is None  # its versions must not depend on numbers of examples
     )
-    if not has_default_pace or experiment.everybody > MAX_CLIENTS:
+    # In a pool without devices, a slow turn usually shows a slow worker and not a slow client.
+    has_own_speeds = bool(experiment.residents) or experiment.devices is not None
+    if not (has_default_pace and has_own_speeds) or experiment.everybody > MAX_CLIENTS:
         return math.inf
     least = LAPS * experiment.in_flight / experiment.quorum
     versions = 0 if is_rationed else experiment.experiment.versions // _STEP * _STEP

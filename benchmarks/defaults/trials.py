@@ -2,7 +2,7 @@
 
     python benchmarks/defaults/trials.py [FIRST_SEED [COUNT]]
 
-A run sets no key but its clients and a number of versions that it does not reach.
+A run sets no key but its clients, their speeds, and a number of versions that it does not reach.
 """
 
 from __future__ import annotations
@@ -62,6 +62,8 @@ class DefaultRun:
         tables = {"experiment": {"versions": 10**6}, "task": {"clients": clients}}
         if self.sites:
             tables |= {"task": {"clients": 0}, "participation": {"residents": self.sites}}
+        else:
+            tables["devices"] = {"client_delays_s": [[s, 0.0] for s in federation.seconds.tolist()]}
         experiment = Experiment.model_validate(tables)
         self.coordinator = Coordinator(experiment, make_strategy(experiment), RUN, Checkpoint())
         self.absence = seconds * np.array(ABSENCES.get(federation.event, (0, 0)))
