@@ -62,8 +62,8 @@ class DefaultRun:
         tables = {"experiment": {"versions": 10**6}, "task": {"clients": clients}}
         if self.sites:
             tables |= {"task": {"clients": 0}, "participation": {"residents": self.sites}}
-        else:
-            tables["devices"] = {"client_delays_s": [[s, 0.0] for s in federation.seconds.tolist()]}
+        else:  # only tells the coordinator that the clients have speeds of their own
+            tables["devices"] = {"seconds_per_example": 1.0}
         experiment = Experiment.model_validate(tables)
         self.coordinator = Coordinator(experiment, make_strategy(experiment), RUN, Checkpoint())
         self.absence = seconds * np.array(ABSENCES.get(federation.event, (0, 0)))
