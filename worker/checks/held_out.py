@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.schemas import UserError
 from fluffle.worker.data.alignment import TRAINING, description_of
 from fluffle.worker.data.comparison import compare
 from fluffle.worker.data.journal import JOURNAL
@@ -44,13 +45,13 @@ def doubts_about_parts(task: Task) -> Iterator[str]:
         )
 
 
-def doubts_about_auc(task: Task) -> Iterator[str]:
-    """Yields a warning if the validation share has one class, so that no version is the best."""
+def check_auc_can_decide(task: Task) -> None:
+    """Raises: UserError if the validation share has one class, so that no version is the best."""
     labels = _labels(task, "dataset")
     if labels is not None and len(np.unique(labels[task._held_out])) == 1 < len(np.unique(labels)):
-        yield (
+        raise UserError(
             f"best_by is the AUC, but all {len(task._held_out):,} validation examples have the "
-            f"same class, so no version will be the best. {_STRATIFY}"
+            f"same class. {_STRATIFY}"
         )
 
 

@@ -15,7 +15,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base.logs import as_python_warnings
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.criterion import criterion_of
-from fluffle.worker.checks.held_out import doubts_about_auc, doubts_about_parts
+from fluffle.worker.checks.held_out import check_auc_can_decide, doubts_about_parts
 from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import labels_of
 from fluffle.worker.engines.registry import engine_for
@@ -35,11 +35,13 @@ def check_measuring(run: RunContext) -> None:
     is_own = type(task) not in TASKS.values()
     has_categories = isinstance(task, LanguageTask) and not task.material.classes
     meta = recorded(run.folder)
-    doubts = [*doubts_about_parts(task)] if is_own and not has_categories else []
-    if criterion_of(run.experiment.experiment.best_by, {}).name == "auc":
-        doubts += doubts_about_auc(task)
+    if (
+        "experiment" not in meta
+        and criterion_of(run.experiment.experiment.best_by, {}).name == "auc"
+    ):
+        check_auc_can_decide(task)
     with as_python_warnings():
-        for doubt in doubts:
+        for doubt in doubts_about_parts(task) if is_own and not has_categories else ():
             _log.warning("%s", doubt)
         if not log.isEnabledFor(logging.WARNING):  # the rest is the same in all runs of a sweep
             return

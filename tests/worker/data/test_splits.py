@@ -14,7 +14,7 @@ from PIL import Image
 
 import fluffle as fl
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
-from fluffle.worker.checks.held_out import doubts_about_auc, doubts_about_parts
+from fluffle.worker.checks.held_out import check_auc_can_decide, doubts_about_parts
 from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.times import as_times
 from fluffle.worker.tasks.task import examples_of, positive_of
@@ -147,7 +147,8 @@ def test_a_rare_class_is_among_the_validation_examples_or_a_line_says_how() -> N
         if not pair[1][task._held_out].any():
             lacking += 1
             assert "lack the class 1. Set task.stratify" in next(doubts_about_parts(task))
-            assert "no version will be the best. Set task.stratify" in next(doubts_about_auc(task))
+            with pytest.raises(fl.UserError, match="same class"):
+                check_auc_can_decide(task)
     assert lacking
 
 
