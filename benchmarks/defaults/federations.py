@@ -32,7 +32,7 @@ class Federation:
     @classmethod
     def draw(cls, seed: int) -> Federation:
         rng = np.random.default_rng(seed)
-        clients = round(3 * (500 / 3) ** (rng.random() ** 2.5))
+        clients = round(3 * (500 / 3) ** (rng.random() ** 1.5))
         shares = np.sort(rng.lognormal(0, rng.choice([0, 0.7, 1.5]), clients))
         sizes = np.maximum(10, EXAMPLES * shares / shares.sum()).astype(int)
         concentration = float(rng.choice([0.25, 1, 100]))
