@@ -443,6 +443,8 @@ class Coordinator:
             # The site's next training is under way before the site reports it.
             self.turns.site_stops(update.client)
             self.turns.site_trains(update.client, self.version, now + QUIET_S)
+        elif self.experiment.participation.once_per_version and not record.staleness:
+            self.turns.waiting.add(update.client)
         self.turns.admit_again(self._failures.succeeded(update.worker))
         self.buffer.add(update, record)
         self._timers.hold(now)
@@ -817,7 +819,8 @@ class Coordinator:
         if assignments:
             yield Assign(assignments, self.turns.patience.seconds)
         if self._all_wait_forever():
-            why = "the strategy's for_client lets every client wait, and no version is due"
+            cause = "the strategy's for_client" if for_client else "participation.once_per_version"
+            why = f"{cause} lets every client wait, and no version is due"
             yield from self._finish("failed", why, now)
         elif not self.experiment.samples_secretly:
             yield from self._go_on_without_failed(now)
@@ -826,7 +829,7 @@ class Coordinator:
 
     def _all_wait_forever(self) -> bool:
         waiting = len(self.turns.waiting)
-        if not waiting or waiting < self.experiment.task.clients:
+        if not waiting or waiting < self.experiment.everybody:
             return False
         return self._due_at() == math.inf and not self._deadline_steps
 

@@ -19,7 +19,8 @@ unless the coordinator admits it again. A site that has failed is left out too, 
 waits for it. If a site fails before it has sent any update, its service usually ends. So such a
 site stays left out until it sends an update.
 
-In concurrent mode, a strategy may let a client *wait*: it gets no turn until the next version.
+In concurrent mode, a strategy or ``once_per_version`` may let a client *wait*: it gets no turn
+until the next version.
 
 With ``privacy.sampling``, a secret decides for each client whether it is in the cohort. Dropouts
 are not replaced. The version is made when every turn was answered, has failed or is overdue.
@@ -102,7 +103,7 @@ class Turns:
         self.left_out: dict[str, Assignment] = {}
         #: The clients whose turns were open when the run ended.
         self.unfinished: list[str] = []
-        #: The clients that the strategy lets wait.
+        #: The clients that wait for the next version.
         self.waiting: set[str] = set()
         #: The sites that are left out, each with whether it stays so in later versions.
         self._sites_left_out: dict[str, bool] = {}

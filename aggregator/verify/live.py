@@ -14,6 +14,7 @@ from fluffle.aggregator.ledger.facts.sums import rejected
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.broker.admin.inspection import NEWER, FederationView
 from fluffle.broker.parts import Parts
+from fluffle.broker.transport import WEIGHTS
 from fluffle.schemas import DecodeError, GlobalModel, decode, tensors_sha256
 from fluffle.schemas.tensors import model_groups
 
@@ -53,7 +54,8 @@ def wrong_at_broker(ledger: LedgerReader, view: FederationView) -> Iterator[str]
             f"version {model.version} was published in the leader's epoch {model.run.epoch}, but "
             f"made in the later epoch {epoch}"
         )
-    if not in_parts and tensors_sha256(model_groups(model.tensors)) != sha256:
+    published = _announced_hash(view) if in_parts else tensors_sha256(model_groups(model.tensors))
+    if published and published != sha256:
         yield (
             f"version {model.version} was published with weights that do not match their hash in "
             "the ledger"
@@ -136,6 +138,16 @@ def _rejected(ledger: LedgerReader, there: int) -> str:
             "were removed from the queue, or expired after a week"
         )
     return line
+
+
+def _announced_hash(view: FederationView) -> str:
+    """Returns the weights' hash in the newest notice; "" if it has none, or if the hash also
+    covers what the strategy sends with the model.
+    """
+    model = view.newest.model() if view.newest else None
+    if view.newest is None or model is None or model.plan.asks or model.plan.extras:
+        return ""
+    return str(view.newest.headers.get(WEIGHTS, "")).partition(" ")[0]
 
 
 def _is_in_parts(view: FederationView) -> bool:

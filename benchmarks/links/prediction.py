@@ -24,6 +24,7 @@ def predict(program: Fluffle, folder: Path) -> workload.Reached | None:
     rows = [f"0,{one.round_trip_s / 2},{one.bytes_a_second},{one.bytes_a_second}" for one in LINKS]
     columns = "seconds_per_example,latency_s,download_bytes_per_s,upload_bytes_per_s"
     (folder / "links.csv").write_text("\n".join([columns, *rows]))
+    pace = 'mode = "cohort"' if "fedavg" in program.argument else "once_per_version = true"
     keys = f"""
         experiment.seed = {_seed()}
         experiment.versions = {workload.ROUNDS}
@@ -31,7 +32,7 @@ def predict(program: Fluffle, folder: Path) -> workload.Reached | None:
         task.clients = {workload.SITES}
         task.parameters.is_simulated = true
         evaluation.every_updates = 1
-        participation.mode = "{"cohort" if "fedavg" in program.argument else "concurrent"}"
+        participation.{pace}
         devices = {{ hardware = "links.csv", delay = "constant", delay_s = {workload.TRAINING_S} }}
     """
     program.write_experiment(folder, keys)

@@ -58,6 +58,9 @@ class ParticipationTable(Table):
     #: without it, and the turn ends. With this key, the strategy ringmaster is Algorithm 5 of its
     #: paper.
     stop_stale: bool = False
+    #: concurrent: a client that has trained the newest version waits for the next one, as a site
+    #: does. Set this key to predict the time and the bytes of a run with sites.
+    once_per_version: Annotated[bool | None, OnlyWith("mode", ("concurrent",))] = None
     #: A turn without an update after this time (in seconds) is a dropout. Default: three times the
     #: duration of the longest of the last 100 turns, but at least 10 and at most 600. Until 5 turns
     #: have ended, the default is 600. Without this key, a client is no dropout while it is at work;

@@ -21,8 +21,9 @@ from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.live import seen_at_broker, unpublished_end, wrong_at_broker
 from fluffle.broker import Envelope
 from fluffle.broker.admin.inspection import FederationView
+from fluffle.broker.parts import Parts
 from fluffle.commands.verify import verify_run
-from fluffle.schemas import Experiment, GlobalModel, UserError, decode
+from fluffle.schemas import Experiment, GlobalModel, UserError, decode, tensors_sha256
 from fluffle.schemas.messages import resident_update_id
 from tests.aggregator.scripted import Federation
 from tests.aggregator.test_ledger import made
@@ -396,6 +397,18 @@ def published(tmp_path: Path) -> tuple[LedgerReader, GlobalModel]:
 
 
 Published = tuple[LedgerReader, GlobalModel]
+
+
+def test_a_model_in_parts_is_compared_by_the_hash_in_its_notice(published: Published) -> None:
+    ledger, model = published
+
+    def found(sha256):
+        notice = Parts.anew(10**7).notice(Envelope.of(model, {"weights_sha256": sha256}))
+        return list(wrong_at_broker(ledger, FederationView("there", newest=notice)))
+
+    assert found(tensors_sha256(model.tensors)) == []
+    assert found(f"{tensors_sha256(model.tensors)} in 8 bits") == []
+    assert "do not match their hash" in found("f00")[0]
 
 
 def test_what_a_run_published_is_in_its_ledger(published: Published) -> None:

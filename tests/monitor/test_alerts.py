@@ -179,7 +179,10 @@ def test_all_sites_are_killed(tmp_path):
     make_version(federation)
     assert waits(federation) == ""
     federation.wait(1200)
-    assert waits(federation).startswith("No site has answered for 20 min.")
+    # Reports of sites have Unix times, which the federation's clock does not move.
+    live = status_observer(federation).now()
+    later = live.model_copy(update={"at": live.at + 1200})
+    assert why_it_waits(later).startswith("No site has answered for 20 min.")
     prometheus.scrape(26 * 60)
     prometheus.assert_firing("RunStandsStill", "SiteIsSilent")
 
