@@ -93,8 +93,8 @@ def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
     name = type(optimizer).__name__
     if not type(optimizer).__module__.startswith("keras."):
         how = f"no setting selects {name}, because it is not in keras.optimizers"
-    elif missing := _missing(optimizer, training):
-        how = f"to get the same optimizer, set {', '.join(missing)}"
+    elif changes := _changes(optimizer, training):
+        how = f"to get the same optimizer, {changes}"
     else:
         return
     log.warning(
@@ -103,17 +103,19 @@ def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
     )
 
 
-def _missing(optimizer: Any, training: TrainingTable) -> list[str]:
-    """Returns the ``[training]`` settings that make clients use this Keras optimizer."""
+def _changes(optimizer: Any, training: TrainingTable) -> str:
+    """Returns the changes of ``[training]`` that make clients use this Keras optimizer, or ""."""
     from fluffle.worker.training.keras.optimizers import of_keras
 
     ours = of_keras(training)
     kind = type(optimizer)
-    usual = _parameters(ours if type(ours) is kind else kind())
+    wanted = _parameters(optimizer)
+    stated = training.optimizer_parameters or {}
+    usual = _parameters(ours) if type(ours) is kind else _parameters(kind()) | stated
     usual["learning_rate"] = _parameters(ours)["learning_rate"]
     found = [] if type(ours) is kind else [f"training.optimizer = '{kind.__name__.lower()}'"]
-    for name, value in _parameters(optimizer).items():
-        if value == usual[name]:
+    for name, value in wanted.items():
+        if value in (None, usual[name]):
             continue
         if isinstance(value, dict):
             found.append(f"training.local_schedule (for its {value['class_name']})")
@@ -121,7 +123,11 @@ def _missing(optimizer: Any, training: TrainingTable) -> list[str]:
         has_key = name == "learning_rate" or (kind.__name__ == "SGD" and name in _OF_SGD)
         place = "training" if has_key else "training.optimizer_parameters"
         found.append(f"{place}.{name} = {_short(value)}")
-    return found
+    # TOML has no None. An optimizer's configuration does not show no_decay.
+    unwanted = [name for name in stated if wanted.get(name) is None and name != "no_decay"]
+    changes = [f"set {', '.join(found)}"] if found else []
+    changes += [f"remove {name} from [training]" for name in unwanted]
+    return ", and ".join(changes)
 
 
 #: The settings of sgd that have their own keys.

@@ -92,15 +92,16 @@ def sections() -> Iterator[Section]:
 
 
 def _schedule(name: str) -> list[Key]:
-    """Returns the keys of all kinds of schedules. Each key's meaning says which kind has it."""
+    """Returns the keys of all kinds of schedules. Each key's meaning says which kinds have it."""
     table = f"training.{name}"
     found = dict[str, Key]()
     kinds = {get_args(m.model_fields["kind"].annotation)[0]: m for m in _SCHEDULES}
     shown = ", ".join(f'"{kind}"' for kind in kinds)
     found["kind"] = Key(table, "kind", shown, REQUIRED, "How the rate changes.")
-    for kind, model in kinds.items():
+    for model in kinds.values():
         for key in _keys_of(table, model):
-            of = "" if key.name == "warmup" else f"{kind}: "
+            having = [kind for kind, one in kinds.items() if key.name in one.model_fields]
+            of = "" if len(having) == len(kinds) else f"{', '.join(having)}: "
             found.setdefault(key.name, replace(key, meaning=of + key.meaning))
     return list(found.values())
 

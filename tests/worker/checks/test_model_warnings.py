@@ -99,6 +99,22 @@ def test_what_is_lost_of_an_optimizer_is_named_by_its_setting(
         assert set(line.split(", ")) == set(settings.split(", "))
 
 
+@pytest.mark.parametrize("optimizer", ["adam", "adamw"])
+def test_a_parameter_that_compile_lacks_is_to_be_removed(
+    optimizer: str, tried: Tried, said: list[str]
+) -> None:
+    tried(
+        """
+        model = keras.Sequential([keras.layers.Dense(2, activation="softmax")])
+        model.compile("adam", "sparse_categorical_crossentropy")
+        """,
+        training={"optimizer": optimizer, "optimizer_parameters": {"weight_decay": 0.1}},
+    )
+    (line,) = (line for line in said if "compiles" in line)
+    assert line.endswith("remove weight_decay from [training]")
+    assert "weight_decay =" not in line
+
+
 STILL = """
 base = keras.Sequential([keras.layers.Dense(SIZE), keras.layers.BatchNormalization()], name="base")
 base.trainable = False
