@@ -68,7 +68,8 @@ def custom_strategy(experiment: Experiment, folder: Path, is_earlier: bool = Fal
             f"{called} lacks these methods: {', '.join(missing)}. fluffle.Strategy describes them."
         )
     problem = "Cannot create the strategy with [aggregation.parameters]"
-    strategy = cast(Strategy, blamed(problem, made, lambda: made(**table.parameters or {})))
+    with blamed(problem, made):
+        strategy = cast(Strategy, made(**table.parameters or {}))
     if getattr(strategy, "sends", None) not in ("delta", "weights"):
         raise UserError(f"{called} must set sends = 'delta' or sends = 'weights'.")
     return CustomStrategy(strategy, is_earlier)

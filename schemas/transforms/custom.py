@@ -43,14 +43,16 @@ class CustomTransform:
 
     def spec(self, before: Spec) -> Spec:
         """Returns the spec that these tensors have after ``apply``. Raises: UserError."""
-        made = self._trying("spec", lambda: self.inner.spec(before))
+        with self._users_code("spec"):
+            made = self.inner.spec(before)
         return {name: (dtype, tuple(shape)) for name, (dtype, shape) in made.items()}
 
     def apply(self, tensors: Tensors, draws: Draws) -> Tensors:
         """Change the tensors at the client. Raises: UserError if the user's code raises an error
         or returns tensors with a wrong spec.
         """
-        made: Tensors = self._trying("apply", lambda: self.inner.apply(tensors, draws))
+        with self._users_code("apply"):
+            made: Tensors = self.inner.apply(tensors, draws)
         if spec(made) != self.spec(spec(tensors)):
             raise UserError(
                 f"the step {self.name}: apply() returned tensors that do not match the result of "

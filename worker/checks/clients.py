@@ -7,7 +7,7 @@ import numpy as np
 from fluffle.schemas import Experiment
 from fluffle.worker.data.structure import count_of
 from fluffle.worker.tasks.by_client import ByClient
-from fluffle.worker.tasks.registry import trying
+from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.usable import first_usable_client
 
@@ -15,7 +15,9 @@ from fluffle.worker.tasks.usable import first_usable_client
 def check_clients(task: Task, experiment: Experiment) -> None:
     """Check the partition, and ``evaluation.by_client``. Raises: UserError."""
     if experiment.task.clients:
-        trying(task, lambda: first_usable_client(task))
+        with users_code(task):
+            first_usable_client(task.clients, task.client_indices)
     if experiment.evaluation.by_client:
         total = count_of(examples_of(task, "test").y)
-        trying(task, lambda: ByClient(task, np.arange(total, dtype=np.int32)))
+        with users_code(task):
+            ByClient(task, np.arange(total, dtype=np.int32))

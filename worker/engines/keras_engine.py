@@ -12,7 +12,7 @@ from fluffle.plugins.user_code import HERE
 from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.provenance import Trial
 from fluffle.worker.engines.interface import Engine, of_other_framework
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import InitialWeights
 
@@ -39,7 +39,8 @@ class KerasEngine(Engine):
     def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> keras.Model:
         from fluffle.worker.training.keras.saving import keras_model
 
-        return trying(load_task(plan), lambda: keras_model(plan, weights, state))
+        with users_code(load_task(plan)):
+            return keras_model(plan, weights, state)
 
     def predict(self, model: keras.Model, task: Task | None, x: NDArray[np.float32]) -> Any:
         import keras
@@ -62,7 +63,8 @@ class KerasEngine(Engine):
     def architecture(self, plan: Plan) -> str | None:
         from fluffle.worker.training.keras.architecture import architecture_of
 
-        return trying(load_task(plan), lambda: architecture_of(plan))
+        with users_code(load_task(plan)):
+            return architecture_of(plan)
 
     def initial(self, plan: Plan, path: Path) -> InitialWeights:
         if path.suffix != self.suffix:

@@ -12,7 +12,7 @@ from fluffle.schemas import Evaluation, GlobalModel
 from fluffle.schemas.messages import VALIDATION
 from fluffle.worker.services.answers import defined, numbers
 from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.interface import LocalTrainer, Scope
 
 _log = logging.getLogger(__name__)
@@ -30,7 +30,8 @@ def measured(
     """
     state_of = partial(states.newest, model.run.run_id)
     scope = Scope(model.version, model.wants_test, state_of=state_of)
-    return trying(load_task(model.plan), lambda: trainer.evaluate(model.tensors, scope))
+    with users_code(load_task(model.plan)):
+        return trainer.evaluate(model.tensors, scope)
 
 
 def evaluation_of(

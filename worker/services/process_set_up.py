@@ -184,7 +184,8 @@ def _load_task(plan: Plan, description: DataDescription) -> None:
         task = registry.load_task(plan)
         engine_for(plan).begin_run(task, plan)
         for part in description.parts:
-            registry.trying(task, partial(examples_of, task, part.removesuffix("()")))
+            with registry.users_code(task):
+                examples_of(task, part.removesuffix("()"))
         here = describe_data(task, description).parts
     for part, facts in description.parts.items():
         if here[part].fingerprint != facts.fingerprint:

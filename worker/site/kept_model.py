@@ -35,7 +35,7 @@ from fluffle.worker.site.comparison import Comparison
 from fluffle.worker.site.contribution import Contribution, shown
 from fluffle.worker.site.held_out import HeldOut
 from fluffle.worker.tasks.description import encoding_at_site
-from fluffle.worker.tasks.registry import trying
+from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task
 
 #: The folder for the models of all runs, in a site's folder.
@@ -166,7 +166,8 @@ class KeptModel:
         }
 
     def _write_files(self, task: Task, state: Tensors | None, weights: Tensors, stem: str) -> Path:
-        file = trying(task, lambda: self._write(task, state, weights, stem))
+        with users_code(task):
+            file = self._write(task, state, weights, stem)
         for part in filter(Path.is_file, [file, *file.glob("**/*")]):
             sync_file(part)
         # The check spares other tasks a further reading of their data.

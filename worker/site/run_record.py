@@ -20,7 +20,7 @@ from fluffle.schemas.studies import site_settings
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.task_choice import Choice
 from fluffle.worker.tasks.description import describe
-from fluffle.worker.tasks.registry import trying
+from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task
 
 #: The fingerprint of data covers at most this many files, and the contents of this many bytes. Of
@@ -34,7 +34,8 @@ def run_record(plan: Plan, choice: Choice, task: Task, policy: SitePolicy) -> di
     file = file_of(type(task))
     name = plan.task.name if choice.run.sha256 else f"{file.name}:Task"
     files = task_files(name, file, own_first=choice.approval is not None)
-    parts = trying(task, lambda: describe(task, DataDescription())).parts
+    with users_code(task):
+        parts = describe(task, DataDescription()).parts
     return {
         "run_id": choice.run.run_id,
         **({"study": choice.approval.study} if choice.approval else {}),

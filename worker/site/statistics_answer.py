@@ -13,7 +13,7 @@ from fluffle.worker.data.raw_table import RawTable
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.statistics import Withheld, statistics_of
 from fluffle.worker.site.task_choice import TaskChoice
-from fluffle.worker.tasks.registry import open_data, trying
+from fluffle.worker.tasks.registry import open_data, users_code
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.tasks.task import examples_of
 
@@ -61,8 +61,8 @@ def _statistics(
         unfinished: list[RawTable] = []
         with reading(unfinished=unfinished):
             task = open_data(tasks.own_plan(plan))
-            with reading(among_sites=True):
-                examples = trying(task, lambda: examples_of(task, "dataset"))
+            with reading(among_sites=True), users_code(task):
+                examples = examples_of(task, "dataset")
         if unfinished and encoded_of(examples) is None:
             raise Withheld(
                 "to find the encoding, dataset() must return the examples of a reader, or of their "

@@ -17,7 +17,7 @@ from fluffle.worker.data.facts import facts_of
 from fluffle.worker.data.readings import Reading, readings_of_run
 from fluffle.worker.data.structure import Examples, is_structured
 from fluffle.worker.data.summaries import summarised
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask
 
@@ -96,7 +96,8 @@ def facts_without_sites(plan: Plan) -> ExampleFacts:
         return _facts_of_part(task, "test", examples_of(task, "test"), [])
     with reading(at_site=True, without_files=True):
         own = load_task(plan, is_shared=False)  # a task keeps the rows that it has read
-        return trying(own, lambda: _facts_of_part(own, "dataset", examples_of(own, "dataset"), []))
+        with users_code(own):
+            return _facts_of_part(own, "dataset", examples_of(own, "dataset"), [])
 
 
 def _check_order_of_classes(readings: dict[str, Reading]) -> None:

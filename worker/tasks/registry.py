@@ -14,18 +14,17 @@ import inspect
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
-from typing import TypeVar
 
 import numpy as np
 
 from fluffle.base.errors import nearest
 from fluffle.plugins import user_code
-from fluffle.plugins.registry import FOLDER, TASK, guarded, restored, source_of
+from fluffle.plugins.registry import FOLDER, TASK, blamed, restored, source_of
 from fluffle.plugins.task_code import is_in_file, task_files
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.run_task import RunTask
@@ -61,7 +60,6 @@ TASKS: Mapping[str, type[Task]] = MappingProxyType(
     }
 )
 
-T = TypeVar("T")
 
 #: The environment variable in which ``fluffle run --workers`` passes on the value of ``--data``.
 DATA = "FLUFFLE_TASK_DATA"
@@ -157,8 +155,9 @@ def open_data(plan: Plan) -> Task:
         task = load_task(plan)
         if isinstance(task, ArrayTask):  # an ArrayTask reads its data itself
             return task
-        here = trying(task, lambda: examples_of(task, "dataset"))
-        trying(task, lambda: examples_of(task, "test"))
+        with users_code(task):
+            here = examples_of(task, "dataset")
+            examples_of(task, "test")
     _say_which_classes(task, here)
     return task
 
@@ -248,7 +247,8 @@ def _load(
             f"partition.noise changes the arrays that dataset() returns, but {table.name} reads "
             "its training data itself. Remove partition.noise."
         )
-    task = trying(kind, lambda: kind.of(table, partition, seed))
+    with users_code(kind):
+        task = kind.of(table, partition, seed)
     if issubclass(kind, ArrayTask):  # an ArrayTask's arrays may have no known file
         JOURNAL.log_lines()
     task.validation_share = table.validation or 0.0
@@ -302,15 +302,13 @@ def check_name(name: str) -> None:
     )
 
 
-def trying(task: Task | type[Task], action: Callable[[], T]) -> T:
-    """Call a function that runs the task's code, and return its result. Raises: UserError if the
-    task's code raises an error. The message names the place in the code.
-    """
+@contextmanager
+def users_code(task: Task | type[Task]) -> Iterator[None]:
+    """Inside this context, an error becomes a UserError that names its place in the task's code."""
     kind = task if isinstance(task, type) else type(task)
-    if kind in TASKS.values():
-        return action()
     try:
-        return guarded("task", kind, action)
+        with nullcontext() if kind in TASKS.values() else blamed("the task failed", kind):
+            yield
     except UserError as error:
         if "units=0" not in str(error):
             raise

@@ -355,7 +355,7 @@ class StreamedTask(Task):
         def first_batch(client: str) -> list[Any]:
             return list(batched(self.stream(client, 0).take(2), 2).as_numpy_iterator())
 
-        for batch in first_batch(first_usable_client(self, lambda one: len(first_batch(one)))):
+        for batch in first_batch(first_usable_client(self.clients, first_batch)):
             return Examples(*batch[:2])
         return Examples(np.zeros(0), np.zeros(0))
 

@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from fluffle.worker.tasks.task import Task
+from collections.abc import Callable, Sized
 
 #: If so many clients raise an error, the task has a mistake.
 _TRIED_CLIENTS = 10
 
 
-def first_usable_client(task: Task, count: Callable[[str], int] | None = None) -> str:
+def first_usable_client(number: int, examples_of: Callable[[str], Sized | int]) -> str:
     """Returns the first client that has examples, or "0" if the first clients have none.
 
-    count: returns a client's number of examples. Default: the length of ``client_indices``.
+    number: that of the task's clients. examples_of: returns a client's examples, or their number.
     Raises: the error of client 0, if each of the first clients raises an error.
     """
-    clients = [str(number) for number in range(min(max(task.clients, 1), _TRIED_CLIENTS))]
+    clients = [str(one) for one in range(min(max(number, 1), _TRIED_CLIENTS))]
     errors: list[Exception] = []
     for client in clients:
         try:
-            if count(client) if count else len(task.client_indices(client)):
+            examples = examples_of(client)
+            if len(examples) if isinstance(examples, Sized) else examples:
                 return client
         except Exception as error:
             errors.append(error)

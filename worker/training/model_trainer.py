@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -31,13 +32,12 @@ from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import ByClient, Indices, of_own_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.training.algorithms import registry as algorithms
-from fluffle.worker.training.algorithms.base import Turn, TurnOf, check_names
+from fluffle.worker.training.algorithms.base import Given, Turn, TurnOf, check_names
+from fluffle.worker.training.algorithms.registry import algorithm_of, algorithms_code
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.phases import Stage, stages_of
+from fluffle.worker.training.seeds import Purpose
 from fluffle.worker.training.travel import Travel
-
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 #: The number of examples that an evaluation measures at once. A larger number would need more
@@ -63,7 +63,7 @@ class ModelTrainer(ABC):
         """Raises: UserError if the plan's task or algorithm cannot be loaded."""
         self.plan = plan
         self.task = load_task(plan)
-        self._algorithm = algorithms.algorithm_of(plan)
+        self._algorithm = algorithm_of(plan)
 
     @abstractmethod
     def _checked(self, whole: Tensors) -> Any:
@@ -183,7 +183,8 @@ class ModelTrainer(ABC):
     def _stages(self) -> list[Stage]:
         """The stages of a turn, in order. Raises: UserError if the stages do not fit the model."""
         epochs = self.plan.training.epochs
-        phases = self._trying(lambda: self._algorithm.phases(epochs))
+        with algorithms_code(self._algorithm):
+            phases = self._algorithm.phases(epochs)
         if phases and self.plan.training.steps:
             raise UserError(
                 "the algorithm's phases count epochs, but training.steps replaces epochs. Remove "
@@ -191,6 +192,35 @@ class ModelTrainer(ABC):
             )
         groups = None if self._travel is None else self._travel.groups
         return stages_of(phases, epochs, groups, len(self._parameters))
+
+    def _train_turn(
+        self,
+        base: Tensors,
+        job: Job,
+        examples: int,
+        train: Callable[[Tensors, Given, Purpose], TrainingResult],
+        gradient_at: Callable[[Tensors, Job], list[Array]],
+    ) -> TrainingResult:
+        """Run a turn, for engines that train one client at a time.
+
+        examples: their number in an epoch. train: runs one local training of a whole model.
+        """
+        started = time.perf_counter()
+        again: Tensors = {}  # the optimizer's state after a training that the algorithm has started
+
+        def local_training(start: Tensors, given: Given) -> Tensors:
+            local = train(self._whole_of(start), given, "again")
+            again.update(local.state)
+            return self._outward(local.tensors)
+
+        turn_of = self._turn_of(base, job, examples)
+        turn = turn_of(local_training, lambda: gradient_at(self._whole_of(base), job))
+        with algorithms_code(self._algorithm):
+            given = self._algorithm.before(turn)
+        ended = self._ended(turn, train(self._whole_of(base, job.state), given, "order"))
+        ended.state |= again
+        ended.seconds = time.perf_counter() - started
+        return ended
 
     def _turn_of(self, base: Tensors, job: Job, examples: int) -> TurnOf:
         """Returns a function that makes the ``Turn`` for the algorithm. ``examples`` is the number
@@ -212,7 +242,9 @@ class ModelTrainer(ABC):
                 "training.algorithm = 'FILE.py:Class'."
             )
         has_own_work = job.steps or job.epochs not in (None, training.epochs)
-        if has_own_work and self._trying(lambda: self._algorithm.phases(training.epochs)):
+        with algorithms_code(self._algorithm):
+            contradicts = has_own_work and self._algorithm.phases(training.epochs)
+        if contradicts:
             raise UserError(
                 "the algorithm's phases divide training.epochs, so the strategy cannot set a "
                 "turn's steps or epochs. Remove them from its Order."
@@ -269,7 +301,8 @@ class ModelTrainer(ABC):
         personal = {} if self._travel is None else self._travel.personal(trained.tensors)
         tensors = self._outward(trained.tensors)
         turn = replace(turn, sums=trained.sums)
-        after = self._trying(lambda: self._algorithm.after(turn, tensors))
+        with algorithms_code(self._algorithm):
+            after = self._algorithm.after(turn, tensors)
         check_names(after)
         if taken := sorted(after.metrics.keys() & trained.metrics.keys()):
             raise UserError(f"the task has the metric {taken[0]} too. Rename it in after().")
@@ -279,7 +312,8 @@ class ModelTrainer(ABC):
                 "after() returned a state for the next turn, but this run does not keep states. "
                 "Start a new run with training.keep_state = true."
             )
-        own = self._trying(lambda: self._algorithm.personal_model(after.keep))
+        with algorithms_code(self._algorithm):
+            own = self._algorithm.personal_model(after.keep)
         keeps_some = turn.submodel is not None and len(turn.submodel) < len(tensors)
         own = self._whole_of(own) if own else trained.tensors if personal or keeps_some else {}
         return TrainingResult(
@@ -301,9 +335,6 @@ class ModelTrainer(ABC):
         measure = partial(self._seen, self._checked(whole), "test")
         exact = bool(self.plan.evaluation.by_client)
         return of_own_model(self.task, self._test_indices, int(client), measure, exact)
-
-    def _trying(self, action: Callable[[], T]) -> T:
-        return algorithms.trying(self._algorithm, action)
 
     @property
     def _copies(self) -> int:

@@ -140,7 +140,8 @@ class Registry:
         base: the class that ``fluffle`` offers for such plug-ins. Raises: UserError.
         """
         made = self.load(name, code)
-        one = blamed(f"cannot make {self.noun} {name}", made, lambda: made(**(parameters or {})))
+        with blamed(f"cannot make {self.noun} {name}", made):
+            one = made(**(parameters or {}))
         missing = [method for method in self.methods if not callable(getattr(one, method, None))]
         if missing:
             raise UserError(
@@ -190,13 +191,15 @@ def guarded(what: str, made: Any, action: Callable[[], T]) -> T:
     """Calls ``action`` and returns its result. ``action`` uses a user's class, or an object of this
     class. An error in this class becomes a UserError that names the line in the class's file.
     """
-    return blamed(f"the {what} failed", made, action)
-
-
-def blamed(problem: str, made: Any, action: Callable[[], T]) -> T:
-    """Like ``guarded``, but the text of the error begins with ``problem``."""
-    try:
+    with blamed(f"the {what} failed", made):
         return action()
+
+
+@contextmanager
+def blamed(problem: str, made: Any) -> Iterator[None]:
+    """Like ``guarded``, for a block. The text of the error begins with ``problem``."""
+    try:
+        yield
     except UserError:
         raise
     except BaseException as error:

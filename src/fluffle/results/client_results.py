@@ -40,7 +40,7 @@ def save_client_results(folder: Path, code: Path | None, unasked: bool) -> None:
     from fluffle.results.export import read_weights
     from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.tasks.by_client import client_names
-    from fluffle.worker.tasks.registry import load_task, trying
+    from fluffle.worker.tasks.registry import load_task, users_code
 
     try:
         with opened(folder) as ledger:
@@ -50,17 +50,15 @@ def save_client_results(folder: Path, code: Path | None, unasked: bool) -> None:
                 return
             last = read_weights(ledger, "last")
         task = load_task(plan)
-        names = trying(task, lambda: client_names(task))
+        with users_code(task):
+            names = client_names(task)
         rows: dict[int, Row] = {client: {"name": name} for client, name in enumerate(names)}
         may_measure = unasked and is_natural and plan.evaluation.every_updates
-        if plan.evaluation.by_client or (
-            may_measure and trying(task, task.test_owners) is not None
-        ):
-            each = trying(
-                task, lambda: measure_clients(make_trainer(plan), last.tensors, last.version)
-            )
-            for client, metrics in each.items():
-                rows.setdefault(client, {}).update(_columns(metrics, last.version))
+        with users_code(task):
+            if plan.evaluation.by_client or (may_measure and task.test_owners() is not None):
+                each = measure_clients(make_trainer(plan), last.tensors, last.version)
+                for client, metrics in each.items():
+                    rows.setdefault(client, {}).update(_columns(metrics, last.version))
         replace_file(folder / CLIENTS, json.dumps(rows) + "\n", durable=False)
     except (UserError, OSError) as error:
         _log.warning("The results of each client were not saved: %s", error)

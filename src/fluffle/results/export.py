@@ -11,7 +11,7 @@ import json
 import logging
 import shutil
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -196,7 +196,7 @@ def save_models(folder: Path, code: Path | None = None) -> None:
     code: the folder of the experiment's files. Default: ``FLUFFLE_TASK``.
     """
     from fluffle.worker.engines.registry import TORCH, engine_for
-    from fluffle.worker.tasks.registry import load_task, trying
+    from fluffle.worker.tasks.registry import load_task, users_code
 
     try:
         with opened(folder) as ledger:
@@ -210,10 +210,12 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         best_file = folder / f"best{engine.suffix}"
         is_whole = not saves_trained(plan, task)
         if is_whole:
-            trying(task, lambda: write(last_file, last))
+            with users_code(task):
+                write(last_file, last)
             _say_if_mostly_frozen(plan, last_file, last)
         else:
-            trying(task, lambda: _write_trained(engine, plan, last, best))
+            with users_code(task):
+                _write_trained(engine, plan, last, best)
         _write_names(last_file, last_stage(folder).data.of_model, task)
         encoding = encoding_of_run(folder, plan, task)
         _write_encoding(last_file, encoding)
@@ -224,7 +226,8 @@ def save_models(folder: Path, code: Path | None = None) -> None:
         if is_whole and best is not None and best.version == last.version:
             shutil.copyfile(last_file, best_file)
         elif is_whole and best is not None:
-            trying(task, lambda: write(best_file, best))
+            with users_code(task):
+                write(best_file, best)
     except (UserError, OSError) as error:
         _log.warning("The model was not saved as a file: %s", error)
 
@@ -336,7 +339,7 @@ def _write_model(
 
     configure(1, weights.experiment.training.engine)
     from fluffle.worker.tasks.description import describe
-    from fluffle.worker.tasks.registry import trying
+    from fluffle.worker.tasks.registry import users_code
 
     with plan_of_run(weights.folder, places) as plan:
         engine = engine_of_run(weights.folder, plan, places)
@@ -362,15 +365,14 @@ def _write_model(
         model = keras_model(weights.folder, plan, places, weights.tensors, state)
         description = last_stage(weights.folder).data
         facts = description.parts.get("test()")
-        write = partial(save, model, plan, path, facts and facts.inputs)
-        if task is None:
-            write()
-        else:
-            trying(task, write)
+        with nullcontext() if task is None else users_code(task):
+            save(model, plan, path, facts and facts.inputs)
         if task is not None and state is None and _has_test_examples(task, facts):
-            trying(task, lambda: _write_confusion(model, plan, weights))
+            with users_code(task):
+                _write_confusion(model, plan, weights)
             if not description.parts:  # an earlier release, or an aggregator without data
-                description = trying(task, partial(describe, task, description))
+                with users_code(task):
+                    description = describe(task, description)
         _write_names(path, description.of_model, task)
         _write_encoding(path, encoding_of_run(weights.folder, plan, task))
 

@@ -246,7 +246,7 @@ def keras_model(
     folder: Path, plan: Plan, places: Places, weights: Tensors, state: Tensors | None
 ) -> keras.Model:
     """As ``run_model``, from the first source of layers that works."""
-    from fluffle.worker.tasks.registry import load_task, trying
+    from fluffle.worker.tasks.registry import load_task, users_code
     from fluffle.worker.training.keras import architecture, saving
 
     if places.model is not None:
@@ -274,7 +274,8 @@ def keras_model(
             _log.warning("The run's task cannot be loaded, so the model is not compiled.")
         return model
     try:
-        return trying(load_task(plan), lambda: saving.keras_model(plan, weights, state))
+        with users_code(load_task(plan)):
+            return saving.keras_model(plan, weights, state)
     except UserError as error:
         model = None if places.accept_changes else from_stored(from_file)
         if model is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,7 +27,7 @@ from fluffle.worker.language.inference import classified, generated
 from fluffle.worker.language.task import LanguageTask
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.description import facts_without_sites
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 
 
@@ -45,7 +46,8 @@ def predictions(
         if form:
             raise UserError(f"{next(iter(form))}= is not for a language_task. Pass a data frame.")
         model = run_model(folder, plan, places, weights, state)
-        return trying(task, lambda: classified(model, task.material, table))
+        with users_code(task):
+            return classified(model, task.material, table)
     if facts is None and plan.residents:
         facts = _facts_of_sites(folder, plan)
     encoding = None if facts is None else facts.table_encoding
@@ -64,8 +66,8 @@ def predictions(
     engine = engine_of_run(folder, plan, places)
     model = run_model(folder, plan, places, weights, state)
     caller = task if isinstance(task, ArrayTask) else _preprocessor(folder, plan, places, task)
-    predict = partial(engine.predict, model, caller, x[~is_empty])
-    outputs = predict() if task is None else trying(task, predict)
+    with nullcontext() if task is None else users_code(task):
+        outputs = engine.predict(model, caller, x[~is_empty])
     return mapped(partial(_with_gaps, is_empty), outputs) if is_empty.any() else outputs
 
 
@@ -122,7 +124,8 @@ def generation(
         raise UserError("this model is a classifier, and writes no text. Use run.predict.")
     _check_client(plan, state)
     model = run_model(folder, plan, places, weights, state)
-    return trying(task, lambda: generated(model, task.material, prompt, **options))
+    with users_code(task):
+        return generated(model, task.material, prompt, **options)
 
 
 def _check_client(plan: Plan, state: Tensors | None) -> None:

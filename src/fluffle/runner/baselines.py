@@ -31,7 +31,7 @@ from fluffle.worker.engines.runtime import configure
 from fluffle.worker.files.understood import several
 from fluffle.worker.services.answers import defined, numbers
 from fluffle.worker.tasks.pooling import CannotPool, pooled
-from fluffle.worker.tasks.registry import data_at, load_task, prepare, trying
+from fluffle.worker.tasks.registry import data_at, load_task, prepare, users_code
 from fluffle.worker.training.alone import plan_alone, train_alone
 from fluffle.worker.training.interface import Job, Scope, TrainingResult
 
@@ -195,17 +195,18 @@ class _Trainings:
         return None
 
     def _trained(self, client: str, turns: int) -> TrainingResult:
-        arguments = self._trainer, self._start, Job(client, 0), turns, self._versions
-        return trying(self._task, lambda: train_alone(*arguments))
+        with users_code(self._task):
+            return train_alone(self._trainer, self._start, Job(client, 0), turns, self._versions)
 
     def _measured(self, result: TrainingResult, turns: int, clients: list[str]) -> Baseline:
         trainer = self._trainer
         scope = Scope(self._versions, state=result.state)
-        metrics = _finite(trying(self._task, lambda: trainer.evaluate(result.tensors, scope))[0])
+        with users_code(self._task):
+            metrics = _finite(trainer.evaluate(result.tensors, scope)[0])
         by_client = None
         if self._by_client:
-            arguments = trainer, result.tensors, self._versions
-            each = trying(self._task, lambda: measure_clients(*arguments))
+            with users_code(self._task):
+                each = measure_clients(trainer, result.tensors, self._versions)
             by_client = {one: each[int(one)] for one in clients if int(one) in each}
         return Baseline(turns=turns, metrics=metrics, by_client=by_client)
 

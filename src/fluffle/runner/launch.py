@@ -232,13 +232,14 @@ def described(run: RunContext) -> RunContext:
     from fluffle.plugins.user_code import is_custom
     from fluffle.worker.engines.registry import engine_for
     from fluffle.worker.tasks.description import describe as describe_data
-    from fluffle.worker.tasks.registry import TASKS, load_task, trying
+    from fluffle.worker.tasks.registry import TASKS, load_task, users_code
 
     plan = Plan.of(run.experiment, "delta", code=run.code)
     task = load_task(plan)
     if type(task) not in TASKS.values():
-        description = trying(task, lambda: describe_data(task, run.description))
-        description = description.model_copy(update={"base": trying(task, task._fluffle_base)})
+        with users_code(task):
+            description = describe_data(task, run.description)
+            description = description.model_copy(update={"base": task._fluffle_base()})
         architecture = engine_for(plan).architecture(plan)
         run = replace(run, description=description, architecture=architecture)
     if is_custom(plan.task.name):

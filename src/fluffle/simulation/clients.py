@@ -68,7 +68,7 @@ from fluffle.worker.services.turn import (
     is_too_old,
     turn_of,
 )
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.tasks.usable import first_usable_client
 
@@ -445,9 +445,10 @@ def _counting(plan: Plan) -> Callable[[str], int]:
 
     @lru_cache(maxsize=100_000)
     def count(client: str) -> int:
-        return trying(task, lambda: _count(task, client))
+        with users_code(task):
+            return _count(task, client)
 
-    first_usable_client(task, count)
+    first_usable_client(task.clients, count)
     return count
 
 

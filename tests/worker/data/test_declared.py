@@ -14,7 +14,7 @@ from fluffle import ClientData, read_csv
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.schemas.tables.data import PartitionTable
 from fluffle.worker.data.structure import Examples
-from fluffle.worker.tasks.registry import open_data, trying, use
+from fluffle.worker.tasks.registry import open_data, use, users_code
 from fluffle.worker.tasks.task import Task, examples_of
 
 
@@ -242,5 +242,5 @@ def test_a_model_without_an_output_is_told_to_name_the_classes() -> None:
             raise ValueError("Received an invalid value for `units`. Received: units=0")
 
     task = Sick(1, PartitionTable(), 0)
-    with pytest.raises(UserError, match=r"units=0\. The target .*=\[0, 1\]"):
-        trying(task, task.model)
+    with pytest.raises(UserError, match=r"units=0\. The target .*=\[0, 1\]"), users_code(task):
+        task.model()

@@ -22,7 +22,7 @@ from fluffle.worker.engines.arrays.trainer import (
 )
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.named_arrays import own_arrays
-from fluffle.worker.tasks.registry import trying
+from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.message_size import check_fits
 
@@ -77,7 +77,8 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
         )
     check_metrics(dict(metrics), experiment)
     if type(task).dataset is not ArrayTask.dataset and experiment.task.clients:
-        trying(task, lambda: first_usable_client(task))
+        with users_code(task):
+            first_usable_client(task.clients, task.client_indices)
         check_parts(task, shared.warn)
 
 

@@ -42,7 +42,7 @@ from fluffle.worker.tasks.named_arrays import (
     tensor_name,
     travelling,
 )
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.running_statistics import named_statistics, statistics_in
 from fluffle.worker.tasks.training_keys import TrainingKeys
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
@@ -112,8 +112,8 @@ class ArrayTrainer:
                 "[weights] does not work with an ArrayTask, because the task itself decides what "
                 "it sends"
             )
-        with Seeding(task).calling("weights", lambda: plan.seed):
-            arrays = copied_arrays(_named(trying(task, task.empty_weights)), "weights()")
+        with Seeding(task).calling("weights", lambda: plan.seed), users_code(task):
+            arrays = copied_arrays(_named(task.empty_weights()), "weights()")
         #: The dtype and shape of each array, by the task's own name.
         self._spec = spec(arrays)
         self._statistics = named_statistics(arrays) | {
@@ -148,7 +148,8 @@ class ArrayTrainer:
         wanted = self._spec if job.submodel is None else spec(own_arrays(model_groups(base)))
         given = self._own(base, wanted), job.client, rng, _own_state(job.state)
         wants = self._optional_arguments(base, job)
-        made: Any = trying(self._task, lambda: self._task.train(*given, **wants))
+        with users_code(self._task):
+            made: Any = self._task.train(*given, **wants)
         if not isinstance(made, tuple) or len(made) not in (4, 5):
             raise UserError("train() must return (weights, examples, metrics, state)")
         local, examples, metrics, after, *sent = made
@@ -245,9 +246,9 @@ class ArrayTrainer:
 
     def scores(self, weights: Tensors, scope: Scope) -> tuple[Array, Array]:
         """As ``ScoringTrainer.scores``, from the task's ``test_scores``."""
-        with self._shared.seeding.calling("evaluate", None):
-            given = trying(self._task, lambda: self._task.test_scores(self._own(weights)))
-        scores = trying(self._task, lambda: np.asarray(given, np.float64).ravel())
+        with self._shared.seeding.calling("evaluate", None), users_code(self._task):
+            given = self._task.test_scores(self._own(weights))
+            scores = np.asarray(given, np.float64).ravel()
         y = np.asarray(self._test_targets()).ravel()
         if len(scores) != len(y):
             raise UserError(f"test_scores() returned {len(scores)} values for {len(y)} targets")
@@ -331,16 +332,16 @@ def evaluation(
 
     def evaluate() -> dict[str, float]:
         own = arrays()
-        with shared.seeding.calling("evaluate", seed):
-            return numbers(trying(task, lambda: task.evaluate(own, **wants)), "evaluate()")
+        with shared.seeding.calling("evaluate", seed), users_code(task):
+            return numbers(task.evaluate(own, **wants), "evaluate()")
 
     return evaluate
 
 
 def first_weights(task: ArrayTask, seed: int) -> Tensors:
     """Returns version 0 of a task. Raises: UserError if an array cannot be sent."""
-    with Seeding(task).calling("weights", lambda: seed):
-        return travelling(_named(trying(task, task.weights)), task.running_statistics)
+    with Seeding(task).calling("weights", lambda: seed), users_code(task):
+        return travelling(_named(task.weights()), task.running_statistics)
 
 
 def _named(weights: Any) -> Any:

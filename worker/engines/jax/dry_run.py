@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 import jax
@@ -25,7 +24,7 @@ from fluffle.worker.checks.missing_values import check_numbers
 from fluffle.worker.checks.model_warnings import advise, log
 from fluffle.worker.engines.jax.trainer import JaxTrainer
 from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
-from fluffle.worker.tasks.registry import trying
+from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import new_model
 from fluffle.worker.training.keras.over_all import try_metrics
@@ -49,10 +48,12 @@ def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
         check_tokens(task, part, examples, model)
         if not (has_own(model, "train_step") or has_own(model, "test_step")):
             compile_model(task, model, "sgd")
-            trying(task, partial(check_numbers, task, model, part, _loss_and_gradients))
-    if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
-        trying(task, partial(doubt, task, model))
-    tried = trying(task, partial(try_metrics, task, model, over_all))
+            with users_code(task):
+                check_numbers(task, model, part, _loss_and_gradients)
+    with users_code(task):
+        if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
+            doubt(task, model)
+        tried = try_metrics(task, model, over_all)
     needs_extras = may_read_extras(experiment.aggregation.strategy, experiment.training)
     if experiment.task.clients and not needs_extras:  # a trace would lack them
         check_metrics(trainer.trace() | tried, experiment, task)

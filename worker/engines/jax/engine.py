@@ -11,7 +11,7 @@ from fluffle.worker.engines.interface import IMPORTING
 from fluffle.worker.engines.jax.gathered import BundlingTrainer
 from fluffle.worker.engines.keras_engine import KerasEngine
 from fluffle.worker.engines.per_plan import PerPlan
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import LocalTrainer
 
@@ -53,14 +53,12 @@ class JaxEngine(KerasEngine):
         return "JAX cannot load CUDA. Run pip install 'jax[cuda12]', and check NVIDIA's driver."
 
     def check(self, task: Task, experiment: Experiment) -> None:
-        def try_task() -> None:
+        self.check_process()
+        plan = Plan.of(experiment, "delta", code=task.code_dir)
+        with users_code(task):
             from fluffle.worker.engines.jax import dry_run
 
             dry_run.check(task, experiment, self.make_trainer(plan))
-
-        self.check_process()
-        plan = Plan.of(experiment, "delta", code=task.code_dir)
-        trying(task, try_task)
         check_clients(task, experiment)
 
     def check_for_auto(self, plan: Plan) -> None:

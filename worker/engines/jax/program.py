@@ -10,7 +10,6 @@ default.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
@@ -28,8 +27,8 @@ from fluffle.worker.engines.jax.layout import Layout, Shape
 from fluffle.worker.engines.jax.support import convolves_on_cpu, steps_plainly
 from fluffle.worker.keras_internals import clear_losses, learning_rate_of
 from fluffle.worker.tasks.keras.weighting import along
-from fluffle.worker.training.algorithms import registry as algorithms
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
+from fluffle.worker.training.algorithms.registry import algorithms_code, algorithms_loss
 from fluffle.worker.training.keras.micro_batches import divisor_of
 from fluffle.worker.training.keras.optimizers import build, of_keras
 from fluffle.worker.training.phases import Stage
@@ -264,8 +263,8 @@ class Program:
         gradients: Sequence[Any] = [None if i in stage.still else g for i, g in enumerate(found)]
         context = self._context(taken.mask, *asked)
         held = [*zip(self._parameters, carry.weights, strict=True)]
-        with keras.StatelessScope(state_mapping=held):
-            gradients = self._trying(lambda: self._algorithm.gradients(gradients, context))
+        with keras.StatelessScope(state_mapping=held), algorithms_code(self._algorithm):
+            gradients = self._algorithm.gradients(gradients, context)
         slots = [*carry.slots]
         if self._rate is not None:
             slots[self._rate] = rate
@@ -357,15 +356,8 @@ class Program:
 
     def _own_loss(self, batch: Batch, context: Context) -> Any:
         """Returns the algorithm's loss. Measures the batch, unless the algorithm has done so."""
-        measured: list[Batch] = []
-
-        def loss_of(batch: Batch, predicted: Any) -> Any:
-            measured.append(batch)
-            return context.loss_of(batch, predicted)
-
-        watched = replace(context, loss_of=loss_of)
-        loss = self._trying(lambda: self._algorithm.loss(self._model, batch, watched))
-        if not measured:
+        loss, has_task_loss = algorithms_loss(self._algorithm, self._model, batch, context)
+        if not has_task_loss:
             context.loss_of(batch, self._model(self._preprocess(batch.x), training=False))
         return loss
 
@@ -401,9 +393,6 @@ class Program:
             base_of=lambda: base,
             given=lambda name: given[name],
         )
-
-    def _trying(self, action: Callable[[], Any]) -> Any:
-        return algorithms.trying(self._algorithm, action)
 
     def _results(self, metrics: Values, loss: Any) -> dict[str, Any]:
         held = list(zip(self._metrics, metrics, strict=True))

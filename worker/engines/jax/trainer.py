@@ -50,6 +50,7 @@ from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.usable import first_usable_client
 from fluffle.worker.training.algorithms.base import Algorithm, Given, Turn, TurnOf
+from fluffle.worker.training.algorithms.registry import algorithms_code
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.local_state import recurrent_states
@@ -235,7 +236,7 @@ class JaxTrainer(KerasTrainer):
 
         Raises: errors of the task or Keras; UserError for errors of the algorithm.
         """
-        job = Job(first_usable_client(self.task), 0, state={})
+        job = Job(first_usable_client(self.task.clients, self.task.client_indices), 0, state={})
         mine = self.task.client_indices(job.client)
         base = self.initial()
         shape = self._drawing.shape(len(mine), None)
@@ -258,7 +259,8 @@ class JaxTrainer(KerasTrainer):
     # ---- what the algorithm does
 
     def _before(self, turn: Turn) -> Given:
-        return self._trying(lambda: self._algorithm.before(turn))
+        with algorithms_code(self._algorithm):
+            return self._algorithm.before(turn)
 
     def _after(self, bundle: _Bundle, client: int, turn: Turn, trained: Any) -> TrainingResult:
         """Returns the result of a training. Raises: UserError if the training failed."""

@@ -30,7 +30,7 @@ from fluffle.worker.engines.installed import check_installed
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
 from fluffle.worker.tasks.keras.weighting import along, weights_of
-from fluffle.worker.tasks.registry import TASKS, trying
+from fluffle.worker.tasks.registry import TASKS, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 
 if TYPE_CHECKING:
@@ -55,9 +55,11 @@ def check(task: Task, experiment: Experiment) -> None:
 
         of_keras(training)
     if experiment.weights is not None or training.algorithm is not None:
-        trying(task, lambda: _check_groups(task, experiment))
+        with users_code(task):
+            _check_groups(task, experiment)
     if user_code.is_custom(experiment.task.name) or experiment.experiment.best_by:
-        trying(task, lambda: try_out(task, experiment=experiment))
+        with users_code(task):
+            try_out(task, experiment=experiment)
         _tried.add(task)
 
 

@@ -7,10 +7,10 @@ only while it traces the graph, which happens once for each trainer.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
@@ -39,7 +39,8 @@ from fluffle.worker.engines.tensorflow.turn_values import ValuesOfTurn
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.keras.weighting import along
 from fluffle.worker.tasks.task import Task
-from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given, Turn
+from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given
+from fluffle.worker.training.algorithms.registry import algorithms_code, algorithms_loss
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, watched
 from fluffle.worker.training.keras.building import BUILDING, floats
@@ -52,8 +53,6 @@ from fluffle.worker.training.keras.weight_groups import named_paths
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.phases import Stage
 from fluffle.worker.training.seeds import Purpose
-
-T = TypeVar("T")
 
 _bases = TensorCache()
 _tensors: WeakKeyDictionary[Task, dict[tuple[str, Gpu | None], Batches]] = WeakKeyDictionary()
@@ -78,10 +77,6 @@ class Trainer(KerasTrainer):
         self._stopped = None if plan.stops_beyond is None else _flag()
         #: The compiled evaluations, by part of the examples.
         self._measuring: dict[str, tuple[Any, AnyExecution]] = {}
-        #: Whether the step that is being traced counts in the metrics.
-        self._measured = False
-        #: Whether the loss that was traced last has called ``_loss_of``, which measures the batch.
-        self._has_task_loss = False
         #: With micro batches: what the loss that was traced last divides by.
         self._divisor: Any = None
         self._values = ValuesOfTurn(self._parameters)
@@ -132,12 +127,12 @@ class Trainer(KerasTrainer):
         during which ``stop`` returned True.
         """
         if stop is None or self._stopped is None:
-            return self._train_turn(base, job)
+            return self._turn(base, job)
         stopped = self._stopped
         stopped.assign(False)
         with watched(stop, lambda: stopped.assign(True)) as struck:
             try:
-                trained = self._train_turn(base, job)
+                trained = self._turn(base, job)
             except Exception:
                 if not struck.is_set():
                     raise
@@ -145,20 +140,18 @@ class Trainer(KerasTrainer):
             raise TrainingStopped
         return trained
 
-    def _train_turn(self, base: Tensors, job: Job) -> TrainingResult:
-        started = time.perf_counter()
-        again: Tensors = {}
-        turn = self._turn(base, job, again)
-        self._give(self._trying(lambda: self._algorithm.before(turn)), base)
-        self._local_optimizer.begin(job)
-        self._values.take_sums()  # those of a stopped training, or of one in ``before``
-        trained = self._train(self._whole_of(base, job.state), job)
-        trained.sums = self._values.take_sums()
-        trained.state = self._local_optimizer.kept()
-        ended = self._ended(turn, trained)
-        ended.state |= again
-        ended.seconds = time.perf_counter() - started
-        return ended
+    def _turn(self, base: Tensors, job: Job) -> TrainingResult:
+        def train(whole: Tensors, given: Given, purpose: Purpose) -> TrainingResult:
+            self._give(given, base)
+            self._local_optimizer.begin(job, purpose)
+            self._values.take_sums()  # those of a stopped training
+            trained = self._train(whole, job, purpose)
+            trained.sums = self._values.take_sums()
+            trained.state = self._local_optimizer.kept(purpose)
+            return trained
+
+        examples = len(self.task.client_indices(job.client))
+        return self._train_turn(base, job, examples, train, self._gradient_at)
 
     def _give(self, given: Given, base: Tensors) -> None:
         """Set the algorithm's arrays. Arrays of the global model are copied to a GPU only once."""
@@ -166,23 +159,6 @@ class Trainer(KerasTrainer):
             self._checked(base)
             given = {name: [*map(_bases.instead_of, arrays)] for name, arrays in given.items()}
         self._values.give(given)
-
-    def _turn(self, base: Tensors, job: Job, again: Tensors) -> Turn:
-        """Returns the turn for the algorithm.
-
-        again: a dict for the optimizer's state after a second training. The client keeps this
-        state.
-        """
-
-        def local_training(start: Tensors, given: Given) -> Tensors:
-            self._give(given, base)
-            self._local_optimizer.begin(job, "again")
-            local = self._train(self._whole_of(start), job, "again")
-            again.update(self._local_optimizer.kept("again"))
-            return self._outward(local.tensors)
-
-        turn_of = self._turn_of(base, job, len(self.task.client_indices(job.client)))
-        return turn_of(local_training, lambda: self._gradient_at(self._whole_of(base), job))
 
     def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
         """Run one local training of the whole model. ``purpose`` selects its random numbers."""
@@ -323,7 +299,8 @@ class Trainer(KerasTrainer):
     @cached_property
     def _local_optimizer(self) -> LocalOptimizer:
         def changed(gradients: Sequence[Any]) -> Sequence[Any]:
-            return self._trying(lambda: self._algorithm.gradients(gradients, self._context))
+            with algorithms_code(self._algorithm):
+                return self._algorithm.gradients(gradients, self._context)
 
         is_half = self._model.dtype_policy.name == "mixed_float16"
         kind = LossScaled if is_half else LocalOptimizer
@@ -342,16 +319,16 @@ class Trainer(KerasTrainer):
     def _step(self, batch: Batch, measured: bool, stage: Stage) -> Any:
         """Apply one step of the optimizer. Returns the algorithm's loss of the batch."""
         values = [v.value for v in stage.trained(self._parameters)]
-        self._measured, optimizer = measured, self._local_optimizer
+        optimizer = self._local_optimizer
+        context = replace(self._context, loss_of=partial(self._loss_of, measured=measured))
 
         def differentiate(part: Batch) -> tuple[Any, list[Any]]:
-            self._has_task_loss = False
             with tf.GradientTape(watch_accessed_variables=False) as tape:
                 tape.watch(values)
-                loss = self._trying(lambda: self._algorithm.loss(self._model, part, self._context))
+                loss, has_task_loss = algorithms_loss(self._algorithm, self._model, part, context)
                 target = optimizer.scaled(loss)
             # With a fixed batch size, a layer may have a state, which a further call would change.
-            if measured and not self._has_task_loss and self._whole is None:
+            if measured and not has_task_loss and self._whole is None:
                 self._loss(part, training=False)
             return loss, gradients_of(tape, target, values)
 
@@ -463,19 +440,19 @@ class Trainer(KerasTrainer):
 
     def _loss(self, batch: Batch, training: bool) -> Any:
         """Returns the task's loss of a batch, and adds the batch to the metrics."""
-        self._measured = True
         predicted = self._model(self.task.preprocess(batch.x), training=training)
-        return self._loss_of(batch, predicted, training)
+        return self._loss_of(batch, predicted, training, measured=True)
 
-    def _loss_of(self, batch: Batch, predicted: Any, training: bool = True) -> Any:
+    def _loss_of(
+        self, batch: Batch, predicted: Any, training: bool = True, measured: bool = False
+    ) -> Any:
         """Returns the task's loss of the predictions, including regularisation."""
-        self._has_task_loss = True
         x, y, weight = batch
         of_steps = along(weight, predicted)
         loss = self._model.compute_loss(x, y, predicted, of_steps, training=training)
         if self._micro and training:
             self._divisor = divisor_of(self._model, y, predicted, of_steps)
-        if self._measured:
+        if measured:
             self._model.compute_metrics(x, y, predicted)
         return loss
 

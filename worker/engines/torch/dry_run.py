@@ -30,6 +30,7 @@ from fluffle.worker.engines.torch.lightning import REMEDY
 from fluffle.worker.engines.torch.memory import note_training
 from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.process import on_one_core
+from fluffle.worker.engines.torch.remedies import naming_remedies
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.try_metrics import try_metrics
@@ -45,7 +46,7 @@ from fluffle.worker.engines.torch.understood import (
     tell_of_training_step,
 )
 from fluffle.worker.engines.torch.weights import new_model
-from fluffle.worker.tasks.registry import load_task
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask, has_collate, has_step, loading_of, part_read
 
@@ -64,19 +65,20 @@ _LATER = (1, 10, 1000, 1_000_003)
 _tried: WeakSet[Task] = WeakSet()
 
 
-def check(plan: Plan, experiment: Experiment) -> None:
-    """Check that PyTorch can train the task as the experiment says. Raises: UserError."""
-    _try_out(plan, ("dataset", "test"), experiment)
+def try_out(plan: Plan, experiment: Experiment | None = None) -> None:
+    """Try the training examples; with an experiment, also the test examples. Raises: UserError."""
+    # On a busy machine, several threads would mostly wait for each other.
+    with on_one_core(), naming_remedies(), users_code(load_task(plan)):
+        _try_parts(plan, ("dataset", "test") if experiment else ("dataset",), experiment)
 
 
 def try_once(plan: Plan) -> None:
     """Try the training examples, unless this process has tried the task. Raises: UserError."""
     if load_task(plan) not in _tried:
-        _try_out(plan, ("dataset",), None)
+        try_out(plan)
 
 
-@on_one_core()  # on a busy machine, several threads would mostly wait for each other
-def _try_out(plan: Plan, parts: Sequence[str], experiment: Experiment | None) -> None:
+def _try_parts(plan: Plan, parts: Sequence[str], experiment: Experiment | None) -> None:
     trainer = _with_new_model(plan)
     task = trainer.task
     has_test = "test" in parts

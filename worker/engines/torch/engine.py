@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +16,7 @@ from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, Engine, of_other_framework
 from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.tasks.named_arrays import STATE_DICT_FILES
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.torch.task import check_torch
 from fluffle.worker.training.interface import InitialWeights
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from torch import nn
 
     from fluffle.worker.engines.torch.trainer import TorchTrainer
-
-T = TypeVar("T")
 
 
 class TorchEngine(Engine):
@@ -75,15 +73,17 @@ class TorchEngine(Engine):
         from fluffle.worker.engines.torch import dry_run, memory
 
         plan = Plan.of(experiment, "delta", code=task.code_dir)
-        _trying(task, lambda: dry_run.check(plan, experiment))
+        dry_run.try_out(plan, experiment)
         memory.free_unused()
         check_clients(task, experiment)
 
     def make_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
             from fluffle.worker.engines.torch.earlier import adapted
+            from fluffle.worker.engines.torch.remedies import naming_remedies
             from fluffle.worker.engines.torch.trainer import TorchTrainer
-        return _trying(load_task(plan), lambda: TorchTrainer(plan, adapted))
+        with naming_remedies(), users_code(load_task(plan)):
+            return TorchTrainer(plan, adapted)
 
     def trial(self, plan: Plan) -> Trial | None:
         from fluffle.worker.engines.torch.memory import free_unused
@@ -99,7 +99,7 @@ class TorchEngine(Engine):
     def make_tried_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
             from fluffle.worker.engines.torch import dry_run
-        _trying(load_task(plan), lambda: dry_run.try_once(plan))
+        dry_run.try_once(plan)
         return self.make_trainer(plan)
 
     def model(self, plan: Plan, weights: Tensors, state: Tensors | None = None) -> nn.Module:
@@ -109,7 +109,8 @@ class TorchEngine(Engine):
         """
         from fluffle.worker.engines.torch.files import model_with
 
-        return trying(load_task(plan), lambda: model_with(plan, weights, state))
+        with users_code(load_task(plan)):
+            return model_with(plan, weights, state)
 
     def predict(self, model: nn.Module, task: Task | None, x: NDArray[np.float32]) -> Any:
         from fluffle.worker.engines.torch.inference import outputs_of
@@ -149,15 +150,8 @@ class TorchEngine(Engine):
         return _from_state_dict(plan, arrays)
 
 
-def _trying(task: Task, action: Callable[[], T]) -> T:
-    """As ``trying``, for code that may run on a card."""
-    from fluffle.worker.engines.torch.remedies import naming_remedies
-
-    with naming_remedies():
-        return trying(task, action)
-
-
 def _from_state_dict(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
     from fluffle.worker.engines.torch.files import initial
 
-    return trying(load_task(plan), lambda: initial(plan, source))
+    with users_code(load_task(plan)):
+        return initial(plan, source)

@@ -18,7 +18,7 @@ from fluffle.worker.engines.model_files import ADAPTER, BEST, TRAINED
 from fluffle.worker.engines.torch import adapters
 from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
 from fluffle.worker.tasks.named_arrays import as_tensor, copied_arrays, own_array
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.algorithms.registry import own_model
 from fluffle.worker.training.interface import InitialWeights
@@ -60,7 +60,8 @@ def save_trained(
     plan: Plan, sent: Tensors, state: Tensors | None, folder: Path, prefix: str
 ) -> Path:
     """As ``Engine.save_trained``."""
-    model, weights = trying(load_task(plan), lambda: _loaded(plan, sent, state))
+    with users_code(load_task(plan)):
+        model, weights = _loaded(plan, sent, state)
     if adapters.is_adapted(model):
         path = folder / f"{prefix}{ADAPTER}"
         _write_adapter(model, weights, path, state)
@@ -72,7 +73,8 @@ def save_trained(
 
 def save_adapter(plan: Plan, sent: Tensors, state: Tensors | None, path: Path) -> None:
     """As ``Engine.save_adapter``."""
-    model, weights = trying(load_task(plan), lambda: _loaded(plan, sent, state))
+    with users_code(load_task(plan)):
+        model, weights = _loaded(plan, sent, state)
     if not adapters.is_adapted(model):
         raise UserError(
             f"--format peft: the run's model is a {type(model).__name__}, and no PeftModel. Use "

@@ -214,8 +214,8 @@ class Objective:
         """Returns the loss as one number, and notes its divisor. Raises: UserError."""
         self.divisor = None
         if callable(self.batch_weight):  # first, because a step may change its batch
-            weigh = partial(self.batch_weight, as_given(batch, batch.x))
-            weight = blamed("batch_weight failed", self.task, weigh)
+            with blamed("batch_weight failed", self.task):
+                weight = self.batch_weight(as_given(batch, batch.x))
             if getattr(weight, "ndim", 0) or not hasattr(weight, "__float__"):
                 raise UserError("batch_weight must return one number, such as mask.sum()")
             self.divisor = weight
@@ -263,7 +263,8 @@ class Objective:
         fitted = fitted or plain._replace(y=self._fitted(plain.y, plain.outputs))
         metric = self.metrics.of_batch[name]
         arguments = self._arguments(f"the metric {name}", metric, plain, fitted)
-        return blamed(f"the metric {name} failed", self.task, partial(metric, *arguments))
+        with blamed(f"the metric {name} failed", self.task):
+            return metric(*arguments)
 
     def tally_of(self, metrics: Mapping[str, Any]) -> Tally:
         """Returns new counts for these metrics over all examples. Raises: UserError."""

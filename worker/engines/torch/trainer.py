@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -42,10 +41,11 @@ from fluffle.worker.engines.torch.tensors import array_of
 from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
 from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
-from fluffle.worker.tasks.registry import trying
+from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.torch.loaders import check_agrees
 from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given, check_shape
+from fluffle.worker.training.algorithms.registry import algorithms_code, algorithms_loss
 from fluffle.worker.training.confusion import counted
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
@@ -89,9 +89,6 @@ class TorchTrainer(ModelTrainer):
         self._probes: dict[tuple[str, bool], Probe] = {}
         #: The whole model that an evaluation has loaded, until something else is loaded.
         self._evaluated: Tensors | None = None
-        #: Whether the present epoch counts in the metrics, and whether the algorithm's newest loss
-        #: has called ``Context.loss_of``.
-        self._measured = self._has_task_loss = False
 
     def initial(self) -> Tensors:
         """Returns the weights of version 0, which depend only on the plan's seed."""
@@ -105,37 +102,20 @@ class TorchTrainer(ModelTrainer):
         examples; UserError for errors in the task's code; TrainingStopped.
         """
         use_one_core()
+        of_epoch = self.order.length(len(self._indices_of(job.client)))
+        train = partial(self._train, job, stop)
         try:
-            return self._train_turn(base, job, stop)
-        except UserError as error:
-            # A user's algorithm may have started the training that was stopped.
+            return self._train_turn(base, job, of_epoch, train, self._gradient_at)
+        except UserError as error:  # a stop inside the user's code looks like an error of this code
             if isinstance(error.__cause__, TrainingStopped):
                 raise TrainingStopped from None
             raise
 
-    def _train_turn(self, base: Tensors, job: Job, stop: Stop) -> TrainingResult:
-        started = time.perf_counter()
-        again: Tensors = {}
-
-        def local_training(start: Tensors, given: Given) -> Tensors:
-            local = self._train(self._whole_of(start), job, given, "again", stop)
-            again.update(local.state)
-            return self._outward(local.tensors)
-
-        of_epoch = self.order.length(len(self._indices_of(job.client)))
-        turn_of = self._turn_of(base, job, of_epoch)
-        turn = turn_of(local_training, lambda: self._gradient_at(self._whole_of(base), job))
-        given = self._trying(lambda: self._algorithm.before(turn))
-        trained = self._train(self._whole_of(base, job.state), job, given, "order", stop)
-        ended = self._ended(turn, trained)
-        ended.state |= again
-        ended.seconds = time.perf_counter() - started
-        return ended
-
     @cached_property
     def order(self) -> Order:
         """The order of the training examples. Raises: UserError."""
-        return trying(self.task, lambda: Order(self.task, self.plan.training.batch_size))
+        with users_code(self.task):
+            return Order(self.task, self.plan.training.batch_size)
 
     def _batch_size(self, part: str, training: bool) -> int:
         """Returns how many examples the model gets at once. Raises: UserError."""
@@ -153,7 +133,8 @@ class TorchTrainer(ModelTrainer):
             batches = Batches(self.task, part, device(), self.model, training)
             size = self._batch_size(part, training)
             probe = Probe(self.objective, batches, training, size, self.plan.seed, self._reset)
-            self._probes[part, training] = trying(self.task, partial(self._adapt, probe))
+            with users_code(self.task):
+                self._probes[part, training] = self._adapt(probe)
         self.objective = self._probes[part, training].objective
         self.objective.batch_index = 0
         return self._probes[part, training]
@@ -163,7 +144,7 @@ class TorchTrainer(ModelTrainer):
         self._evaluated = None
 
     def _train(
-        self, whole: Tensors, job: Job, given: Given, purpose: Purpose, stop: Stop
+        self, job: Job, stop: Stop, whole: Tensors, given: Given, purpose: Purpose
     ) -> TrainingResult:
         """Run one local training of the whole model. ``purpose`` selects its random numbers."""
         # A short turn cannot afford to skip steps until the scale fits, and a scale that survived
@@ -197,28 +178,20 @@ class TorchTrainer(ModelTrainer):
         epochs: list[Indices] = []
         means = Means()
         tally = self.objective.tally_of(self.objective.metrics.of_training)
-
-        def run_epochs() -> bool:
-            """Returns whether the training was not stopped."""
+        with seeded(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
+            self._load(whole, training=True)
+            self._optimizer.begin(job, purpose, scale)
             for still, chosen, is_last in self._epochs_of(indices, job, rng):
-                self._measured = is_last
                 self.objective.batch_index = 0
                 epochs.append(chosen)
                 with self.weights.holding(still) if still else nullcontext():
                     for parts in self._training_batches(batches, chosen):
                         if stop is not None and stop():
-                            return False
-                        for size, batch, loss in self._step(parts, context):
+                            raise TrainingStopped
+                        for size, batch, loss in self._step(parts, context, is_last):
                             if is_last:
                                 means.add(self.objective.measured(batch, size, loss))
                                 self.objective.count(tally, batch, size)
-            return True
-
-        with seeded(int(rng.integers(2**63))), torch.enable_grad():
-            self._load(whole, training=True)
-            self._optimizer.begin(job, purpose, scale)
-            if not trying(self.task, run_epochs):
-                raise TrainingStopped
             of_all = tally.values()
         self.frozen.check()
         metrics = means.values() | of_all
@@ -228,7 +201,8 @@ class TorchTrainer(ModelTrainer):
         if not math.isfinite(metrics.get("loss", 0.0)) or not_finite(self._outward(tensors)):
             self._check_inputs("dataset", indices, {"loss": math.nan})
             if scale is not None:
-                trying(self.task, partial(self._check_batches, batches, epochs))
+                with users_code(self.task):
+                    self._check_batches(batches, epochs)
         return TrainingResult(tensors, len(indices), metrics, state=state, sums=added)
 
     def _check_batches(self, batches: Batches, epochs: list[Indices]) -> None:
@@ -284,22 +258,22 @@ class TorchTrainer(ModelTrainer):
         return size, batch if x is batch.x else batch._replace(x=x)
 
     def _step(
-        self, parts: Parts, context: Context
+        self, parts: Parts, context: Context, measured: bool
     ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
         """Apply one step of the optimizer. Yields each micro batch with the algorithm's loss."""
         changes = type(self._algorithm).gradients is not Algorithm.gradients
         change = partial(self._changed, context) if changes else None
         if len(parts) > 1:
-            yield from self._step_in_parts(parts, context, change)
+            yield from self._step_in_parts(parts, context, change, measured)
         else:
             size, batch = parts[0]
-            loss = self._loss_of_algorithm(batch, size, context)
+            loss = self._loss_of_algorithm(batch, size, context, measured)
             self._optimizer.step(loss, change)
             yield size, batch, loss
         self.objective.batch_index += 1
 
     def _step_in_parts(
-        self, parts: Parts, context: Context, change: Change | None
+        self, parts: Parts, context: Context, change: Change | None, measured: bool
     ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
         micro = MicroBatches(self.objective)
         task_loss = context.loss_of
@@ -312,7 +286,7 @@ class TorchTrainer(ModelTrainer):
         has_terms = type(self._algorithm).loss is not Algorithm.loss
         self._optimizer.clear()
         for size, batch in micro.of(parts, self._divisor_of(parts) if has_terms else 0.0):
-            loss = self._loss_of_algorithm(batch, size, context)
+            loss = self._loss_of_algorithm(batch, size, context, measured)
             micro.backward(loss, self._optimizer.add_gradients)
             yield size, batch, loss
         self._optimizer.apply(change, 1.0 if has_terms else micro.correction)
@@ -326,11 +300,12 @@ class TorchTrainer(ModelTrainer):
                 total += float(self.objective.mean_loss(batch, size, loss).weight)
         return total
 
-    def _loss_of_algorithm(self, batch: Any, size: int, context: Context) -> torch.Tensor:
-        self._has_task_loss = False
+    def _loss_of_algorithm(
+        self, batch: Any, size: int, context: Context, measured: bool
+    ) -> torch.Tensor:
         with self.objective.allowing(size), self.objective.precision():
-            loss = self._trying(partial(self._algorithm.loss, self.model, batch, context))
-        if self._measured and not self._has_task_loss:  # the metrics need the batch's outputs
+            loss, has_task_loss = algorithms_loss(self._algorithm, self.model, batch, context)
+        if measured and not has_task_loss:  # the metrics need the batch's outputs
             self.weights.set_mode(training=False)
             with torch.no_grad():
                 self.objective.loss(batch, size)
@@ -338,7 +313,8 @@ class TorchTrainer(ModelTrainer):
         return loss
 
     def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
-        return self._trying(partial(self._algorithm.gradients, gradients, context))
+        with algorithms_code(self._algorithm):
+            return self._algorithm.gradients(gradients, context)
 
     def _context(self, whole: Tensors, given: Given, sums: dict[str, torch.Tensor]) -> Context:
         """Returns what the algorithm can use. Its arrays become tensors when it first asks."""
@@ -351,10 +327,6 @@ class TorchTrainer(ModelTrainer):
                 tensors[name] = tensors_on(device(), [*map(np.asarray, arrays[name])])
             return tensors[name]
 
-        def loss_of(batch: Any, predicted: Any) -> torch.Tensor:
-            self._has_task_loss = True
-            return self.objective.loss_of(batch, predicted)
-
         def add(name: str, value: Any) -> None:
             value = torch.as_tensor(value, dtype=torch.float32, device=device()).detach()
             check_shape(name, value.shape, sums.get(name, value).shape)
@@ -362,7 +334,7 @@ class TorchTrainer(ModelTrainer):
 
         return Context(
             self._parameters,
-            loss_of,
+            self.objective.loss_of,  # type: ignore[arg-type]
             predict=self.objective.predict,  # type: ignore[arg-type]
             preprocess=self.task.preprocess,
             base_of=lambda: tensors_of(None),
@@ -393,7 +365,8 @@ class TorchTrainer(ModelTrainer):
             self._load(self._checked(whole), training=True)
             for parameter in self._parameters:
                 parameter.grad = torch.zeros_like(parameter)
-            trying(self.task, add_gradients)
+            with users_code(self.task):
+                add_gradients()
         return arrays_of([parameter.grad for parameter in self._parameters])
 
     def _checked(self, whole: Tensors) -> Tensors:
@@ -430,16 +403,12 @@ class TorchTrainer(ModelTrainer):
         probe = self.prepared(part, training=False)
         means = Means()
         tally = self.objective.tally_of(over_all)
-
-        def measure() -> None:
+        with seeded(self.plan.seed), torch.no_grad(), users_code(self.task):
+            if weights is not self._evaluated:  # by client, one model is measured many times
+                self._load(weights, training=False)
             for size, batch, loss in self._evaluating(probe, indices):
                 means.add(self.objective.measured(batch, size, loss))
                 self.objective.count(tally, batch, size)
-
-        with seeded(self.plan.seed), torch.no_grad():
-            if weights is not self._evaluated:  # by client, one model is measured many times
-                self._load(weights, training=False)
-            trying(self.task, measure)
             return means.values() | tally.values()
 
     def _evaluating(

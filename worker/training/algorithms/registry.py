@@ -5,15 +5,17 @@ file.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from fluffle.plugins.registry import ALGORITHM, blamed, guarded, source_of
+from fluffle.plugins.registry import ALGORITHM, blamed, source_of
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.submodel import OWN
 from fluffle.schemas.tables.algorithms import ALGORITHMS, Asks
 from fluffle.schemas.tables.training import ENGINE_NAMES, TrainingTable
-from fluffle.worker.training.algorithms.base import Algorithm
+from fluffle.worker.training.algorithms.base import Algorithm, Context
 from fluffle.worker.training.algorithms.ditto import Ditto
 from fluffle.worker.training.algorithms.feddyn import FedDyn
 from fluffle.worker.training.algorithms.fednova import FedNova
@@ -21,8 +23,6 @@ from fluffle.worker.training.algorithms.fedprox import FedProx
 from fluffle.worker.training.algorithms.fedrep import FedRep
 from fluffle.worker.training.algorithms.moon import Moon
 from fluffle.worker.training.algorithms.scaffold import Scaffold
-
-T = TypeVar("T")
 
 
 class FedAvg(Algorithm):
@@ -86,13 +86,28 @@ def own_model(plan: Plan, state: Tensors, sent: Tensors) -> Tensors:
     return own or sent | outside
 
 
-def trying(algorithm: Algorithm, action: Callable[[], T]) -> T:
-    """Calls ``action``, which runs an algorithm's code, and returns its result. An error in this
-    code becomes a UserError that names the place.
+def algorithms_code(algorithm: Algorithm) -> AbstractContextManager[None]:
+    """Inside this context, an error becomes a UserError that names its place in the algorithm."""
+    is_built_in = type(algorithm).__module__.startswith(f"{__package__}.")
+    return nullcontext() if is_built_in else blamed("the algorithm failed", algorithm)
+
+
+def algorithms_loss(
+    algorithm: Algorithm, model: Any, batch: Any, context: Context
+) -> tuple[Any, bool]:
+    """Returns the algorithm's loss, and whether it has computed the task's loss. If it has not, the
+    metrics need a forward pass of their own.
     """
-    if type(algorithm).__module__.startswith(f"{__package__}."):
-        return action()
-    return guarded("algorithm", algorithm, action)
+    has_task_loss = False
+
+    def loss_of(batch: Any, predicted: Any) -> Any:
+        nonlocal has_task_loss
+        has_task_loss = True
+        return context.loss_of(batch, predicted)
+
+    with algorithms_code(algorithm):
+        loss = algorithm.loss(model, batch, replace(context, loss_of=loss_of))
+    return loss, has_task_loss
 
 
 def _custom(name: str, parameters: dict[str, Any], code: Path | None) -> Algorithm:
@@ -101,4 +116,5 @@ def _custom(name: str, parameters: dict[str, Any], code: Path | None) -> Algorit
     if not (isinstance(found, type) and issubclass(found, Algorithm)):
         raise UserError(f"{' in '.join(source_of(name))} is not a fluffle.Algorithm")
     problem = "cannot make the algorithm with [training.algorithm_parameters]"
-    return blamed(problem, found, lambda: found(**parameters))
+    with blamed(problem, found):
+        return found(**parameters)

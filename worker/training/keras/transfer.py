@@ -17,7 +17,7 @@ import numpy as np
 from fluffle.base.errors import describe
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tensors import Array, dtype_name, is_float
-from fluffle.worker.tasks.registry import load_task, trying
+from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.interface import InitialWeights
 from fluffle.worker.training.keras.building import seeded
 from fluffle.worker.training.keras.variables import payload, tables_of, weights_of
@@ -32,8 +32,8 @@ def transfer(plan: Plan, path: Path) -> InitialWeights:
     Raises: UserError if the file cannot be read, or if no trained weight fits.
     """
     task = load_task(plan)
-    with seeded(plan.seed):
-        model = trying(task, task.model)
+    with seeded(plan.seed), users_code(task):
+        model = task.model()
     theirs = _read(path)
     their_paths = paths_of(theirs)
     found = {their_paths[id(v)]: np.asarray(v.value) for v in theirs.weights}
