@@ -71,7 +71,7 @@ from typing import Self
 from fluffle.base.memory import trim_memory
 from fluffle.base.sizes import MIB
 from fluffle.broker.errors import CannotKeep
-from fluffle.broker.transport import PARTS_SIZE, Envelope
+from fluffle.broker.transport import PARTS_SIZE, WHOLE, Envelope
 from fluffle.schemas import GlobalModel, Message
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 
@@ -79,6 +79,8 @@ from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer
 LARGE_BYTES = MIB
 #: The same for the model of a run with sites. Every site receives every version of such a model.
 LARGE_FOR_SITES_BYTES = 256 * 1024
+#: The same with ``transfer.whole_models``.
+_LARGE_FOR_PREVIEW_BYTES = 16 * MIB
 #: The size of a part, if the broker accepts it. Longer parts need more memory everywhere.
 PART_BYTES = MIB
 #: The longest part that is accepted. Earlier releases send parts of this size.
@@ -112,6 +114,8 @@ def is_large(envelope: Envelope) -> bool:
     content = envelope.content
     is_for_sites = isinstance(content, GlobalModel) and content.plan.residents is not None
     whole = LARGE_FOR_SITES_BYTES if is_for_sites else LARGE_BYTES
+    if WHOLE in envelope.headers:
+        whole = _LARGE_FOR_PREVIEW_BYTES
     return whole < envelope.size <= MAX_BODY_BYTES
 
 

@@ -30,6 +30,8 @@ from fluffle.schemas.progress import Progress
 PARTS_SIZE = "parts_size"
 #: The header of a model's notice with the hash of its tensors.
 WEIGHTS = "weights_sha256"
+#: A header of the models of a run with ``transfer.whole_models``.
+WHOLE = "whole"
 
 
 @dataclass(frozen=True)

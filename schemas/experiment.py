@@ -119,6 +119,9 @@ class TransferTable(Table):
     #: Send models and updates with 16 or 8 bits for each weight. The aggregator's model, its
     #: evaluations and the last version stay exact. Default: all travel exactly.
     bits: Literal[16, 8] | None = None
+    #: Send each exact model of up to 16 MiB whole to every worker. Workers of the preview of 0.1.0
+    #: need this; a slow link cannot carry it. Default: false, unless the run began before 0.3.0.
+    whole_models: Annotated[bool | None, MayChange()] = None
 
 
 class CostTable(Table):
