@@ -13,11 +13,11 @@ from statistics import fmean
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.strategies.balanced import MAX_CLIENTS
+from fluffle.aggregator.strategies.counted import LARGE_SHARE
 from fluffle.base.saved import saved
 from fluffle.schemas import Experiment
 from fluffle.schemas.consistency.decisions import UNIFORM
 
-LARGE_SHARE = 0.2
 #: The smallest allowance, in trainings of a usual client.
 LAPS = 3
 #: The allowance lets a large client answer about this many times in a run.

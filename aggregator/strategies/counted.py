@@ -21,7 +21,7 @@ from fluffle.schemas import Experiment
 _DECISIVE = 0.25
 #: A client is large with this share of the examples, and rare if others answer this many times as
 #: often. Such a client needs several answers to undo what the others have done without it.
-_LARGE = 0.2
+LARGE_SHARE = 0.2
 _RARE = 3
 _ENOUGH_ANSWERS = 10
 
@@ -71,7 +71,7 @@ def _remembered(updates: Sequence[Counted], is_balanced: bool) -> dict[str, floa
         versions = end - max(first.version, (1 - _DECISIVE) * end)
         weights[client] = last.examples * versions
         is_rare = _RARE * len(own) < len(updates) / len(by_client)
-        if is_rare and last.examples >= _LARGE * all_examples:
+        if is_rare and last.examples >= LARGE_SHARE * all_examples:
             weights[client] *= min(1.0, len(own) / _ENOUGH_ANSWERS)
     return weights
 

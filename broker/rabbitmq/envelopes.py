@@ -18,8 +18,9 @@ PERSISTENT = 2
 CONTENT_TYPE = "application/msgpack"
 #: The longest expiration, 49 days. With a longer one, RabbitMQ closes the channel.
 LONGEST_MS = 2**32 - 1
-#: Limits for headers.
-MAX_HEADERS = 32
+#: Limits for headers. The notice of a model for many sites can have about 40.
+#: The copy of a rejected message must fit its headers into a frame of 128 KiB.
+MAX_HEADERS = 48
 LONGEST_KEY = 64
 LONGEST_VALUE = 512
 

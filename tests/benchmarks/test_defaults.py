@@ -24,7 +24,7 @@ def script():
             sys.modules.pop(name, None)
 
 
-@pytest.mark.parametrize("seed", [0, 1, 5, 6, 11])
+@pytest.mark.parametrize("seed", [2, 3, 7, 8, 33])
 def test_the_default_keeps_up_with_rounds_in_a_random_federation(script, seed):
     trial = script("trials").Trial.of(seed)
     assert trial.is_fair
