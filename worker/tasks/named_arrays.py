@@ -180,6 +180,17 @@ def _from_torch(tensor: Any) -> Any:
     return tensor.numpy(force=True)
 
 
+def why_unfit(theirs: NDArray[Any] | None, ours: NDArray[Any], source: str) -> str:
+    """Returns why a weight of a source, such as "the file", cannot replace the task's, or ""."""
+    if theirs is None:
+        return f"{source} does not contain this weight"
+    if theirs.shape != ours.shape:
+        return f"{source} has {theirs.shape}, but the task needs {ours.shape}"
+    if theirs.dtype != ours.dtype and not (is_float(theirs) and is_float(ours)):
+        return f"{source} has {dtype_name(theirs)}, but the task needs {dtype_name(ours)}"
+    return ""
+
+
 def write_npz(arrays: Tensors, path: Path) -> None:
     """Write the arrays to a file that NumPy alone can read. Raises: OSError."""
     # NumPy has no bfloat16. float32 represents it exactly.

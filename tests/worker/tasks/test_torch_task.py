@@ -238,7 +238,7 @@ MISTAKES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "does not depend on a trainable": ({"loss": lambda outputs, y: outputs.detach().sum()}, {}),
     "metrics must have names": ({"metrics": [0.5]}, {}),
     r"test_torch_task.py, line \d+: ZeroDivisionError": ({"augment": lambda x: 1 / 0}, {}),
-    "one of these optimizers of torch.optim": ({}, {"optimizer": "lion"}),
+    "another optimizer of torch.optim": ({}, {"optimizer": "lion"}),
     "beta_1: did you mean betas": ({}, {"optimizer_parameters": {"beta_1": 0.5}}),
     "no weight has 'norm'": ({}, {"optimizer_parameters": {"no_decay": ["norm"]}}),
     "does not match any .* 0.weight": ({}, {"keep": ["head/*"]}),

@@ -37,7 +37,7 @@ from fluffle.worker.tasks.torch.task import (
 _AT_ONCE_BYTES = 4 * MIB
 
 
-class Form(NamedTuple):
+class Collated(NamedTuple):
     """A batch as the task has made it."""
 
     #: The whole batch, on the device.
@@ -56,25 +56,25 @@ class TorchBatch(NamedTuple):
     #: In the dtypes that PyTorch's losses take. None if the examples have no targets.
     y: Nested
     weight: None = None
-    form: Form | None = None
+    collated: Collated | None = None
 
 
 def given_targets(batch: TorchBatch) -> Nested:
     """Returns the targets as a ``DataLoader`` gives them, unless an algorithm has replaced them."""
-    form = getattr(batch, "form", None)
-    if form is None or form.label is None or batch.y is not form.y:
+    collated = getattr(batch, "collated", None)
+    if collated is None or collated.label is None or batch.y is not collated.y:
         return batch.y
-    return part_at(form.given, form.label)
+    return part_at(collated.given, collated.label)
 
 
 def as_given(batch: TorchBatch, x: Nested) -> Any:
     """Returns the batch as a ``DataLoader`` gives it, with these inputs."""
-    form = batch.form
-    if form is None:
+    collated = batch.collated
+    if collated is None:
         return [x, batch.y]
-    if x is form.x and batch.y is form.y:
-        return form.given
-    return _joined(form.given, form.label, x, given_targets(batch))
+    if x is collated.x and batch.y is collated.y:
+        return collated.given
+    return _joined(collated.given, collated.label, x, given_targets(batch))
 
 
 class Batches:
@@ -165,7 +165,7 @@ class Batches:
 
     def _batch(self, given: Any, label: Place | None, x: Nested) -> TorchBatch:
         y = None if label is None else self._moved(self._target, part_at(given, label))
-        return TorchBatch(x, y, form=Form(given, label, x, y))
+        return TorchBatch(x, y, collated=Collated(given, label, x, y))
 
     def _moved(self, convert: Callable[[torch.Tensor], torch.Tensor], value: Any) -> Any:
         """Converts each tensor in a value, and so moves it to the device. An object with a method

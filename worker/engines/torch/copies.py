@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 
 from fluffle.base.sizes import MIB
-from fluffle.worker.engines.torch.tensors import array_of, tensor_of, view_of
+from fluffle.worker.engines.torch.tensors import tensor_of, view_of
 
 #: Tensors are copied together up to this size. The card needs this much memory besides them.
 _TOGETHER_BYTES = 16 * MIB
@@ -31,9 +31,11 @@ def sent(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype | None) 
     return pinned.to(device, non_blocking=True)
 
 
-def on_host(tensors: Sequence[torch.Tensor]) -> Iterator[tuple[int, torch.Tensor]]:
-    """Yields each tensor's position, and its values on the CPU, which may share their memory."""
-    yield from ((i, tensor) for i, tensor in enumerate(tensors) if tensor.is_cpu)
+def on_host(tensors: Sequence[Any]) -> Iterator[tuple[int, Any]]:
+    """Yields each tensor's position, and its values on the CPU, which may share their memory.
+    Plain numbers stay as they are.
+    """
+    yield from ((i, one) for i, one in enumerate(tensors) if getattr(one, "is_cpu", True))
     for bundle in _bundles(tensors):
         flat = [tensors[i].detach().flatten() for i in bundle]
         joined = flat[0] if len(flat) == 1 else torch.cat(flat)
@@ -44,7 +46,7 @@ def on_host(tensors: Sequence[torch.Tensor]) -> Iterator[tuple[int, torch.Tensor
 
 def arrays_of(tensors: Sequence[torch.Tensor]) -> list[NDArray[Any]]:
     """Returns a copy of each tensor's values."""
-    arrays = {i: array_of(tensor) for i, tensor in on_host(tensors)}
+    arrays = {i: view_of(tensor).copy() for i, tensor in on_host(tensors)}
     return [arrays[i] for i in range(len(tensors))]
 
 
@@ -79,7 +81,7 @@ def _bundles(tensors: Sequence[torch.Tensor]) -> Iterator[list[int]]:
     """Yields the positions of the tensors that are on a card, in groups that one copy can take."""
     by_kind: dict[tuple[torch.device, torch.dtype], list[int]] = {}
     for i, tensor in enumerate(tensors):
-        if not tensor.is_cpu:
+        if not getattr(tensor, "is_cpu", True):
             by_kind.setdefault((tensor.device, tensor.dtype), []).append(i)
     for positions in by_kind.values():
         bundle: list[int] = []

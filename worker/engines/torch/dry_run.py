@@ -12,7 +12,6 @@ from weakref import WeakSet, WeakValueDictionary
 
 import numpy as np
 import torch
-from torch import nn
 
 from fluffle.base.generators import seeded
 from fluffle.plugins.registry import error_line
@@ -25,13 +24,13 @@ from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import leaves, named_leaves
 from fluffle.worker.engines.torch.adapters import warning_of_base
 from fluffle.worker.engines.torch.earlier import adapted, warnings_of
-from fluffle.worker.engines.torch.frozen import checksums
 from fluffle.worker.engines.torch.lightning import REMEDY
 from fluffle.worker.engines.torch.memory import note_training
+from fluffle.worker.engines.torch.meter import Meter
 from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.remedies import naming_remedies
-from fluffle.worker.engines.torch.tensors import view_of
+from fluffle.worker.engines.torch.tensors import shown, view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
 from fluffle.worker.engines.torch.try_metrics import try_metrics
 from fluffle.worker.engines.torch.try_outputs import (
@@ -42,10 +41,10 @@ from fluffle.worker.engines.torch.try_outputs import (
 )
 from fluffle.worker.engines.torch.understood import (
     check_label,
-    tell_of_label,
-    tell_of_training_step,
+    log_label,
+    log_training_step,
 )
-from fluffle.worker.engines.torch.weights import new_model
+from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask, has_collate, has_step, loading_of, part_read
@@ -98,7 +97,7 @@ def _try_parts(plan: Plan, parts: Sequence[str], experiment: Experiment | None) 
             check_metrics(metrics, None)
     check_label(task)
     with seeded(trainer.plan.seed):
-        trainer.order.drawn()
+        trainer.sampler.drawn()
     has_inputs = all(part_read(task, part).items is None for part in parts)
     if has_test and has_inputs:
         _refuse_own_collate(task)
@@ -107,10 +106,11 @@ def _try_parts(plan: Plan, parts: Sequence[str], experiment: Experiment | None) 
     _try_again(trainer, probe, warns=repeats)
     if warns:
         doubt_without_model(task, has_test, has_inputs, trainer.objective.takes_classes)
-        tell_of_label(task)
-        tell_of_training_step(task, trainer.model)
+        log_label(task)
+        log_training_step(task, trainer.model)
         doubt_counted(probe)
-        _doubt_parts(probe, has_micro_batches=probe.size < plan.training.batch_size)
+        if probe.size < plan.training.batch_size:
+            _doubt_parts(probe)
         for line in filter(None, [*warnings_of(task).values(), warning_of_base(trainer.model)]):
             log.warning("%s", line)
     _tried.add(task)
@@ -146,10 +146,8 @@ def _refuse_own_collate(task: TorchTask) -> None:
         )
 
 
-def _doubt_parts(probe: Probe, has_micro_batches: bool) -> None:
+def _doubt_parts(probe: Probe) -> None:
     """Warn if micro batches do not give the gradient of the whole batch."""
-    if not has_micro_batches:
-        return
     objective = probe.objective
     is_open = objective.has_own_loss and loading_of(objective.task).batch_weight is None
     sizes = (one.element_size() for one in objective.model.parameters())
@@ -199,7 +197,7 @@ def _warn_of_own_generator(trainer: TorchTrainer, probe: Probe) -> bool:
 
     def inputs() -> object:
         with seeded(probe.seed):
-            drawn = trainer.order.drawn().tobytes()
+            drawn = trainer.sampler.drawn().tobytes()
             batches = probe.batches.of(indices, len(probe.indices))
             return drawn, [_bytes_in(trainer.task.augment(batch.x)) for _, batch in batches]
 
@@ -219,7 +217,7 @@ def _try_again(trainer: TorchTrainer, probe: Probe, warns: bool) -> None:
     """
     task = trainer.task
     first = float(probe.loss(_MOVED).detach())
-    trainer.frozen.check()
+    trainer.weights.check_frozen()
 
     def differs(other: Probe) -> bool:
         return abs(float(other.loss(_MOVED).detach()) - first) > _ROUNDING * abs(first)
@@ -252,13 +250,11 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
     """Compute the loss and the metrics of one batch. Returns the names of the metrics, as keys."""
     part, size = probe.batches.part, len(probe.indices)
     probe.reset(probe.training)
-    trainable = [key for key, one in trainer.model.named_parameters() if one.requires_grad]
-    before = checksums(trainer.model, trainable)
-    flags = _flags_of(trainer.model)
+    attributes = {path: vars(layer).copy() for path, layer in trainer.model.named_modules()}
     with seeded(probe.seed), torch.set_grad_enabled(probe.training):
         batch = probe.batch()
         try:
-            with trainer.objective.allowing(size), trainer.objective.precision():
+            with trainer.objective.forward_pass(size):
                 outputs = trainer.objective.predict(batch)
                 check_targets(probe, outputs, batch)
                 loss = trainer.objective.loss_of(batch, outputs)
@@ -292,43 +288,30 @@ def _try_batch(trainer: TorchTrainer, probe: Probe) -> dict[str, float]:
                     "call the argument model. If you have replaced forward(), give torch_task a "
                     "function that makes the model."
                 )
-    _check_unchanged(trainer.model, before, flags)
-    return dict.fromkeys(trainer.objective.measured(batch, size, loss), 0.0)
+    _check_unchanged(trainer.weights, attributes)
+    meter = Meter(trainer.objective, {})
+    meter.add(size, batch, loss)
+    return dict.fromkeys(meter.means, 0.0)
 
 
-def _flags_of(model: nn.Module) -> dict[tuple[str, str], object]:
-    """Returns the plain attributes that are truth values or numbers, by layer and name."""
-    return {
-        (path, name): value
-        for path, module in model.named_modules()
-        for name, value in vars(module).items()
-        if isinstance(value, int)
-    }
+def _check_unchanged(weights: Weights, before: dict[str, dict[str, object]]) -> None:
+    """Raises: UserError if a layer has initialised itself from a batch, and noted this in a flag.
 
-
-def _check_unchanged(
-    model: nn.Module, before: dict[str, int], flags: dict[tuple[str, str], object]
-) -> None:
-    """Raises: UserError if a batch has changed a parameter in a way that a run cannot keep.
-
-    before, flags: the parameters' checksums and ``_flags_of``, both from before the batch.
+    before: the attributes that each layer had before the batch.
     """
-    raised = [place for place, value in _flags_of(model).items() if value != flags.get(place)]
-    for key, checksum in checksums(model, [*before]).items():
-        for path, name in raised:
-            if checksum != before[key] and path == key.rpartition(".")[0]:
+    layers = dict(weights.model.named_modules())
+    parameters = dict(weights.model.named_parameters())
+    for name, key in [*weights.keys.items()][: len(weights.parameters)]:  # the trainable ones
+        path = key.rpartition(".")[0]
+        for flag, value in vars(layers[path]).items():
+            is_set = isinstance(value, int) and value != before[path].get(flag)
+            if is_set and not np.array_equal(view_of(parameters[key]), weights.first[name]):
                 raise UserError(
-                    f"the model's first batch sets {key} and the attribute {name}. Clients do not "
-                    f"send attributes, so each would set {key} again. Keep {name} in a buffer, "
+                    f"the model's first batch sets {key} and the attribute {flag}. Clients do not "
+                    f"send attributes, so each would set {key} again. Keep {flag} in a buffer, "
                     "with register_buffer."
                 )
 
 
 def _shown(values: object, name: str) -> str:
-    """Returns the dtype and the shape of each tensor."""
-    return ", ".join(
-        f"{own} {str(value.dtype).removeprefix('torch.')}{list(value.shape)}"
-        if isinstance(value, torch.Tensor)
-        else f"{own} ({type(value).__name__})"
-        for own, value in named_leaves(values, name)
-    )
+    return ", ".join(f"{own} {shown(value)}" for own, value in named_leaves(values, name))

@@ -28,10 +28,10 @@ from fluffle.base.generators import seeded
 from fluffle.plugins.registry import error_line
 from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import Batches, TorchBatch, given_targets
-from fluffle.worker.engines.torch.objective import Compared, Objective
-from fluffle.worker.engines.torch.predictions import THRESHOLDS, aligned
+from fluffle.worker.engines.torch.objective import LossInputs, Objective, divisor_of
+from fluffle.worker.engines.torch.predictions import IGNORED, THRESHOLDS, aligned
 from fluffle.worker.engines.torch.probe import Probe
-from fluffle.worker.engines.torch.targets import IGNORED, Targets
+from fluffle.worker.engines.torch.tensors import shown
 from fluffle.worker.tasks.torch.data import with_tensors
 from fluffle.worker.tasks.torch.labels import LABEL_KEYS
 from fluffle.worker.tasks.torch.task import (
@@ -194,9 +194,11 @@ class _Objective(Objective):
         self.divisor = divisors.of(loss)
         return loss
 
-    def _arguments(self, name: str, function: Measure, plain: Compared, fitted: Compared) -> Any:
-        plain = super()._arguments(name, function, plain, fitted)
-        if all(a is b or _shown(a) == _shown(b) for a, b in zip(plain, fitted, strict=True)):
+    def arguments_of(
+        self, name: str, function: Measure, plain: LossInputs, fitted: LossInputs
+    ) -> Any:
+        plain = super().arguments_of(name, function, plain, fitted)
+        if all(a is b or shown(a) == shown(b) for a, b in zip(plain, fitted, strict=True)):
             return plain
         needs = _needs[self.task]
         key = name, torch.is_grad_enabled(), *(getattr(one, "ndim", type(one)) for one in plain)
@@ -207,20 +209,14 @@ class _Objective(Objective):
             needs.fits[key] = problem is not None
             if problem:
                 needs.warnings[name] = (
-                    f"{name} {problem}. Instead of {' and '.join(map(_shown, plain))}, it gets "
-                    f"{' and '.join(map(_shown, fitted))}, as in release 0.3.0. Convert them in "
+                    f"{name} {problem}. Instead of {' and '.join(map(shown, plain))}, it gets "
+                    f"{' and '.join(map(shown, fitted))}, as in release 0.3.0. Convert them in "
                     "the function, as in y.view_as(outputs).float()."
                 )
         return fitted if needs.fits[key] else plain
 
 
-def _shown(value: Any) -> str:
-    if not isinstance(value, torch.Tensor):
-        return type(value).__name__
-    return f"{str(value.dtype).removeprefix('torch.')}{list(value.shape)}"
-
-
-def _problem(function: Any, plain: Compared, fitted: Compared) -> str | None:
+def _problem(function: Any, plain: LossInputs, fitted: LossInputs) -> str | None:
     """Returns why a function needs the fitted arguments. Raises: its error with these."""
     if isinstance(function, nn.Module | tuple):  # a loss or a metric's update may count its calls
         function = copy.deepcopy(function)
@@ -336,8 +332,8 @@ class _Divisors(_Watcher):
         if name in ("clamp", "clamp_min", "clip"):  # a count of 0 must not count as 1
             self._clamped[result] = args[0]
         elif is_mean and name in _OF_CLASSES and not args[1].is_floating_point():
-            targets = Targets(args[1], options.get("ignore_index", IGNORED))
-            self._means[result] = targets.divisor(options.get("weight"))
+            ignored = options.get("ignore_index", IGNORED)
+            self._means[result] = divisor_of(args[1], ignored, options.get("weight"))
         elif is_mean and args[0].ndim and name != "ctc_loss":
             self._means[result] = len(args[0])
         elif known and name in _KEEP_MEANS:

@@ -92,7 +92,7 @@ class TorchEngine(Engine):
         trial = None
         # The task has passed its checks, and may fail only because of the trial's weights.
         with suppress(Exception):
-            trial = trial_of(plan)
+            trial = trial_of(self.make_trainer(plan))
         free_unused()  # other processes may train
         return trial
 
@@ -107,10 +107,9 @@ class TorchEngine(Engine):
 
         state: the state of a client, for this client's own model. Raises: UserError.
         """
-        from fluffle.worker.engines.torch.files import model_with
+        from fluffle.worker.engines.torch.files import loaded
 
-        with users_code(load_task(plan)):
-            return model_with(plan, weights, state)
+        return loaded(plan, weights, state).model
 
     def predict(self, model: nn.Module, task: Task | None, x: NDArray[np.float32]) -> Any:
         from fluffle.worker.engines.torch.inference import outputs_of
@@ -127,14 +126,14 @@ class TorchEngine(Engine):
     def save_trained(
         self, plan: Plan, weights: Tensors, state: Tensors | None, folder: Path, prefix: str = ""
     ) -> Path:
-        from fluffle.worker.engines.torch.files import save_trained
+        from fluffle.worker.engines.torch.files import loaded, save_trained
 
-        return save_trained(plan, weights, state, folder, prefix)
+        return save_trained(loaded(plan, weights, state), state, folder, prefix)
 
     def save_adapter(self, plan: Plan, weights: Tensors, state: Tensors | None, path: Path) -> None:
-        from fluffle.worker.engines.torch.files import save_adapter
+        from fluffle.worker.engines.torch.files import loaded, save_adapter
 
-        save_adapter(plan, weights, state, path)
+        save_adapter(loaded(plan, weights, state), state, path)
 
     def confusion(self, model: None, plan: Plan, weights: Tensors) -> NDArray[np.int64] | None:
         return self.make_trainer(plan).confusion(weights)

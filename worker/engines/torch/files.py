@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 
-from fluffle.base.errors import describe
+from fluffle.base.errors import describe, needs
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.tensors import Array, dtype_name, is_float, misfit, spec
 from fluffle.worker.engines.model_files import ADAPTER, BEST, TRAINED
 from fluffle.worker.engines.torch import adapters
-from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
-from fluffle.worker.tasks.named_arrays import as_tensor, copied_arrays, own_array
+from fluffle.worker.engines.torch.weights import Weights, new_weights
+from fluffle.worker.tasks.named_arrays import as_tensor, copied_arrays, own_array, why_unfit
 from fluffle.worker.tasks.registry import load_task, users_code
-from fluffle.worker.tasks.torch.task import TorchTask
 from fluffle.worker.training.algorithms.registry import own_model
 from fluffle.worker.training.interface import InitialWeights
 
@@ -40,50 +38,30 @@ _OF_ADAPTER = (
 )
 
 
-def model_with(plan: Plan, sent: Tensors, state: Tensors | None) -> nn.Module:
-    """As ``TorchEngine.model``."""
-    return _loaded(plan, sent, state)[0]
+def loaded(plan: Plan, sent: Tensors, state: Tensors | None) -> Weights:
+    """Returns the weights of the model that ``TorchEngine.model`` returns."""
+    task = load_task(plan)
+    with users_code(task):
+        weights = new_weights(plan, task)
+        if state is not None:
+            sent = own_model(plan, state, sent)
+        weights.load(weights.checked(weights.travel.inward(sent, state), plan.task.name))
+        weights.model.eval()
+    return weights
 
 
-def _loaded(plan: Plan, sent: Tensors, state: Tensors | None) -> tuple[nn.Module, Weights]:
-    model, weights = _built(plan)
-    if state is not None:
-        sent = own_model(plan, state, sent)
-    whole = weights.travel.inward(sent, state)
-    if wrong := misfit(spec(whole), weights.spec):
-        raise ValueError(f"these weights do not fit the model of {plan.task.name}: {wrong}")
-    weights.load(whole)
-    return model.eval(), weights
-
-
-def save_trained(
-    plan: Plan, sent: Tensors, state: Tensors | None, folder: Path, prefix: str
-) -> Path:
+def save_trained(weights: Weights, state: Tensors | None, folder: Path, prefix: str) -> Path:
     """As ``Engine.save_trained``."""
-    with users_code(load_task(plan)):
-        model, weights = _loaded(plan, sent, state)
-    if adapters.is_adapted(model):
+    if adapters.is_adapted(weights.model):
         path = folder / f"{prefix}{ADAPTER}"
-        _write_adapter(model, weights, path, state)
+        save_adapter(weights, state, path)
     else:
         path = folder / f"{prefix}{TRAINED}.safetensors"
-        save(_trained(model, weights), path)
+        save(_trained(weights), path)
     return path
 
 
-def save_adapter(plan: Plan, sent: Tensors, state: Tensors | None, path: Path) -> None:
-    """As ``Engine.save_adapter``."""
-    with users_code(load_task(plan)):
-        model, weights = _loaded(plan, sent, state)
-    if not adapters.is_adapted(model):
-        raise UserError(
-            f"--format peft: the run's model is a {type(model).__name__}, and no PeftModel. Use "
-            "--format safetensors."
-        )
-    _write_adapter(model, weights, path, state)
-
-
-def _trained(model: nn.Module, weights: Weights) -> dict[str, torch.Tensor]:
+def _trained(weights: Weights) -> dict[str, torch.Tensor]:
     """Returns the part of the ``state_dict`` that is not frozen, without unchanged buffers."""
     now = weights.read()
     names = {
@@ -92,10 +70,18 @@ def _trained(model: nn.Module, weights: Weights) -> dict[str, torch.Tensor]:
         if group != "freeze"
         if name.startswith("trainable/") or not np.array_equal(now[name], weights.first[name])
     }
-    return {key: one for key, one in model.state_dict().items() if weights.names.get(key) in names}
+    state = weights.model.state_dict()
+    return {key: one for key, one in state.items() if weights.names.get(key) in names}
 
 
-def _write_adapter(model: nn.Module, weights: Weights, folder: Path, state: Tensors | None) -> None:
+def save_adapter(weights: Weights, state: Tensors | None, folder: Path) -> None:
+    """As ``Engine.save_adapter``."""
+    model = weights.model
+    if not adapters.is_adapted(model):
+        raise UserError(
+            f"--format peft: the run's model is a {type(model).__name__}, and no PeftModel. Use "
+            "--format safetensors."
+        )
     adapters.write(model, folder)
     saved = adapters.adapter_keys(model)
     kept = [key for key in sorted(saved) if weights.groups.get(weights.names[key]) == "keep"]
@@ -104,7 +90,7 @@ def _write_adapter(model: nn.Module, weights: Weights, folder: Path, state: Tens
             f"The clients keep {kept[0]}, so it is untrained in {folder}. For a client's own "
             "adapter, export with --client (in Python: client=)."
         )
-    others = {key: one for key, one in _trained(model, weights).items() if key not in saved}
+    others = {key: one for key, one in _trained(weights).items() if key not in saved}
     file = folder / _OTHERS
     file.unlink(missing_ok=True)
     if others:
@@ -131,12 +117,10 @@ def save(state: Mapping[str, torch.Tensor], path: Path) -> None:
     temporary = path.with_name(f".{path.name}.partial")
     temporary.touch()
     usual_mode = temporary.stat().st_mode  # the library lets only the owner read its files
-    save_file = _safetensors().save_file
-    from safetensors import SafetensorError
-
+    safetensors = _safetensors()
     try:
-        save_file(tensors, temporary, {"format": "pt"})
-    except SafetensorError as error:
+        safetensors.torch.save_file(tensors, temporary, {"format": "pt"})
+    except safetensors.SafetensorError as error:
         temporary.unlink(missing_ok=True)
         raise OSError(str(error)) from error
     temporary.chmod(usual_mode)
@@ -154,7 +138,8 @@ def initial(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
         file = adapters.file_in(file)
     given: Any = source if file is None else _read(file)
     theirs = copied_arrays(given, "the state_dict")
-    model, weights = _built(plan)
+    weights = new_weights(plan, load_task(plan))
+    model = weights.model
     if adapters.is_adapted(model) and adapters.is_adapter(model, theirs, file):
         state, said = adapters.as_state_dict(model, given, file)
         if file is not None and is_folder and file.with_name(_OTHERS).exists():
@@ -181,7 +166,7 @@ def _fitting(
         if not (is_whole or key in theirs or name.startswith("trainable/")):
             continue
         ours = own_array(name, whole[name])
-        if why := _misfit(theirs.get(key), ours):
+        if why := why_unfit(theirs.get(key), ours, "the state_dict"):
             reasons.setdefault(name, f"{key}: the task's weight is used, because {why}")
             continue
         taken.add(name)
@@ -204,28 +189,10 @@ def _fitting(
     return InitialWeights(weights.travel.outward(whole), said)
 
 
-def _built(plan: Plan) -> tuple[nn.Module, Weights]:
-    task = load_task(plan)
-    assert isinstance(task, TorchTask)
-    model = new_model(task, plan.seed)
-    return model, Weights(model, plan.weights, torch.device("cpu"), unused_keys(task, model))
-
-
-def _misfit(theirs: Array | None, ours: Array) -> str:
-    """Returns why a weight of the ``state_dict`` cannot replace the task's weight, or ""."""
-    if theirs is None:
-        return "the state_dict does not contain it"
-    if theirs.shape != ours.shape:
-        return f"the state_dict has {theirs.shape}, but the task needs {ours.shape}"
-    if theirs.dtype != ours.dtype and not (is_float(theirs) and is_float(ours)):
-        return f"the state_dict has {dtype_name(theirs)}, but the task needs {dtype_name(ours)}"
-    return ""
-
-
 def _read(path: Path) -> Any:
     """Returns the ``state_dict`` in a file, without executing code in it. Raises: UserError."""
-    is_safetensors = path.suffix == ".safetensors"
-    load = _safetensors().load_file if is_safetensors else _load_pickled
+    unpickle = partial(torch.load, map_location="cpu", weights_only=True)
+    load = _safetensors().torch.load_file if path.suffix == ".safetensors" else unpickle
     try:
         found = load(path)
     except Exception as error:  # both libraries raise many kinds of errors
@@ -239,13 +206,7 @@ def _read(path: Path) -> Any:
     return found
 
 
-def _load_pickled(path: Path) -> Any:
-    return torch.load(path, map_location="cpu", weights_only=True)
-
-
 def _safetensors() -> Any:
-    try:
+    with needs("torch", "safetensors is not installed"):
         import safetensors.torch
-    except ImportError:
-        raise UserError("safetensors is not installed: pip install 'fluffle[torch]'") from None
-    return safetensors.torch
+    return safetensors

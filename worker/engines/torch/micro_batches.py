@@ -8,6 +8,7 @@ the further factor (d_i / n_i) / (d / n). An algorithm's own terms do not get th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 
@@ -19,31 +20,33 @@ Parts = Sequence[tuple[int, TorchBatch]]
 
 
 class MicroBatches:
-    """Weighs the micro batches of one batch after the other."""
+    """Weighs the micro batches of one batch. A batch in one piece keeps its loss."""
 
-    def __init__(self, objective: Objective) -> None:
+    def __init__(self, objective: Objective, parts: Parts, divisor: float) -> None:
+        """divisor: d, or 0 if ``correction`` will be applied instead."""
         self._objective = objective
-        self._size = self._examples = self._left = 0
+        self._parts = parts
+        self._size = self._examples = self._left = sum(size for size, _ in parts)
         #: d / n. If d is not known in advance, the value of the first micro batch with targets.
-        self._usual = 0.0
-        self._sum = 0.0
-
-    def of(self, parts: Parts, divisor: float = 0.0) -> Iterator[tuple[int, TorchBatch]]:
-        """Yields the parts. divisor: d, or 0 if ``correction`` will be applied instead."""
-        self._examples = self._left = sum(size for size, _ in parts)
         self._usual = divisor / self._examples
         self._sum = 0.0
-        for self._size, batch in parts:
-            self._left -= self._size
-            yield self._size, batch
+
+    def __iter__(self) -> Iterator[tuple[int, TorchBatch]]:
+        for size, batch in self._parts:
+            self._size = size
+            self._left -= size
+            yield size, batch
 
     @property
     def share(self) -> float:
         """n_i / n of the present micro batch."""
         return self._size / self._examples
 
-    def weighed(self, batch: TorchBatch, loss: torch.Tensor) -> torch.Tensor:
+    def loss_of(self, batch: Any, outputs: Any) -> torch.Tensor:
         """Returns the task's loss of the present micro batch, with the factor in its gradient."""
+        loss = self._objective.loss_of(batch, outputs)
+        if self.share == 1:
+            return loss
         if self._objective.adds_up:
             factor = 1 / self.share
         elif divisor := float(self._objective.mean_loss(batch, self._size, loss).weight):
@@ -60,7 +63,9 @@ class MicroBatches:
 
     def backward(self, loss: torch.Tensor, of_loss: Callable[[torch.Tensor], None]) -> None:
         """Add the gradient of the present micro batch. of_loss: computes a loss's gradient."""
-        if loss.requires_grad:
+        if self.share == 1:
+            of_loss(loss)
+        elif loss.requires_grad:
             of_loss(loss * self.share)
 
     @property

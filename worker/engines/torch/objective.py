@@ -1,11 +1,11 @@
-"""Computes a task's outputs, loss and metrics for a batch."""
+"""Computes a task's outputs and loss for a batch."""
 
 from __future__ import annotations
 
 import copy
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple, SupportsFloat
 
@@ -16,18 +16,8 @@ from fluffle.plugins.registry import blamed
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
 from fluffle.worker.engines.torch.batches import TorchBatch, as_given, given_targets
-from fluffle.worker.engines.torch.means import Mean
-from fluffle.worker.engines.torch.metrics import ACCURACY, Metrics, framework_on
-from fluffle.worker.engines.torch.predictions import (
-    THRESHOLDS,
-    accuracy_of,
-    aligned,
-    predictions_of,
-)
-from fluffle.worker.engines.torch.targets import IGNORED, Targets
-from fluffle.worker.metrics.predictions import Predictions
-from fluffle.worker.metrics.tally import Tally
-from fluffle.worker.tasks.task import positive_of
+from fluffle.worker.engines.torch.metrics import Metrics
+from fluffle.worker.engines.torch.predictions import IGNORED, THRESHOLDS, Mean
 from fluffle.worker.tasks.torch.task import (
     Measure,
     Outputs,
@@ -57,7 +47,7 @@ _OUTPUTS_OF: dict[type, Outputs] = {
 }
 
 
-class Compared(NamedTuple):
+class LossInputs(NamedTuple):
     """The arguments of a loss or a metric."""
 
     outputs: Any
@@ -73,8 +63,8 @@ class Objective:
         self.task = task
         self.model = model
         self.device = device
-        self._loss = _loss_of(task, device)
-        self._kind = _class_of(self._loss)
+        self._loss = loss = _loss_of(task, device)
+        self._kind: Any = _CLASS_OF.get(loss) if inspect.isfunction(loss) else type(loss)
         #: Whether the task's ``step`` or the model's ``training_step`` computes the loss.
         self.has_step = has_step(task) or uses_training_step(task, model)
         self.has_own_loss = self.has_step or not _is_of_pytorch(self._loss)
@@ -122,19 +112,18 @@ class Objective:
         """Whether the loss is a sum over the examples of a batch, and not a mean."""
         return bool(self.batch_weight == "sum")
 
-    def allowing(self, size: int) -> AbstractContextManager[None]:
-        """Returns the context in which the model can train on a batch of this size."""
-        return _single_values_allowed(self.model) if size == 1 else nullcontext()
-
     def loss(self, batch: TorchBatch, size: int) -> torch.Tensor:
         """Returns the task's loss of a batch, with the model as it is now."""
-        with self.allowing(size), self.precision():
+        with self.forward_pass(size):
             return self.loss_of(batch, self.predict(batch))
 
-    def precision(self) -> AbstractContextManager[Any]:
-        """Returns the context in which the forward pass and the loss are computed."""
+    @contextmanager
+    def forward_pass(self, size: int) -> Iterator[None]:
+        """The context in which the outputs and the loss of a batch of this size are computed."""
         half = self.task.mixed_precision
-        return nullcontext() if half is None else torch.autocast(self.device.type, _HALF[half])
+        precision = torch.autocast(self.device.type, _HALF[half]) if half else nullcontext()
+        with precision, _single_values_allowed(self.model) if size == 1 else nullcontext():
+            yield
 
     def predict(self, batch: TorchBatch) -> Nested:
         """Returns the model's outputs. If the task's own step returns none, the result is None."""
@@ -198,15 +187,17 @@ class Objective:
             )
         if not self.has_own_loss and getattr(outputs, "ndim", None) == 0:
             outputs = outputs[None]  # the loss's weights do not fit one squeezed output
-        fitted = Compared(outputs, self._fitted(batch.y, outputs))
-        plain = Compared(self._given_outputs, given_targets(batch))
-        arguments = self._arguments("the loss", self._loss, plain, fitted)
+        fitted = LossInputs(outputs, self._fitted(batch.y, outputs))
+        plain = LossInputs(self._given_outputs, given_targets(batch))
+        arguments = self.arguments_of("the loss", self._loss, plain, fitted)
         # On the CPU, autocast computes BCELoss in float32. On CUDA, it refuses this loss.
         is_refused = self.task.mixed_precision is not None and self.is_loss(nn.BCELoss)
         with torch.autocast(self.device.type, enabled=False) if is_refused else nullcontext():
             return self._computed(batch, partial(self._loss, *arguments))
 
-    def _arguments(self, name: str, function: Measure, plain: Compared, fitted: Compared) -> Any:
+    def arguments_of(
+        self, name: str, function: Measure, plain: LossInputs, fitted: LossInputs
+    ) -> Any:
         """Only PyTorch's own losses get adapted shapes and dtypes."""
         return fitted if _is_of_pytorch(function) else plain
 
@@ -225,88 +216,26 @@ class Objective:
             raise UserError(f"{source} returned a {type(loss).__name__}. Return a tensor.")
         return loss if loss.ndim == 0 else loss.mean()
 
-    def measured(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> dict[str, Mean]:
-        """Returns the loss and the metrics of the batch whose loss was computed last.
+    def loss_inputs(self, batch: TorchBatch) -> tuple[LossInputs, LossInputs]:
+        """Returns the newest outputs and the targets: as in a plain loop, and fitted."""
+        plain = LossInputs(_detached(self._given_outputs), given_targets(batch))
+        return plain, LossInputs(self.outputs, self._fitted(batch.y, self.outputs))
 
-        size: the batch's number of examples. Raises: UserError.
-        """
-        outputs = self.outputs
-        y = self._fitted(batch.y, outputs)
-        means = {"loss": self.mean_loss(batch, size, loss)}
-        is_default = self.task.metrics is None
-        if is_default and (self.model.training or not loading_of(self.task).outputs):
-            if self.outputs_kind:
-                with suppress(UserError):  # nobody has asked for it
-                    means[ACCURACY] = self._accuracy(y)
-            return means
-        if outputs is None and (is_default or any(self.metrics)):
-            if self.model.training:  # a detector has outputs only in evaluations
-                return means
-            raise UserError(
-                "the metrics need the model's outputs. Return (loss, outputs) in step()."
-            )
-        if is_default:
-            return means | {ACCURACY: self._accuracy(y)}
-        targets = self._targets(y)
-        weight = size if targets is None else size * targets.counted().any()
-        plain = Compared(_detached(self._given_outputs), given_targets(batch))
-        with torch.no_grad():
-            for name, metric in self.metrics.of_batch.items():
-                if callable(metric):
-                    means[name] = Mean(self.metric_of(name, plain, Compared(outputs, y)), weight)
-                else:
-                    means[name] = self._accuracy(y)
-        return means
-
-    def metric_of(self, name: str, plain: Compared, fitted: Compared | None = None) -> Any:
+    def metric_of(self, name: str, plain: LossInputs, fitted: LossInputs | None = None) -> Any:
         """Returns the value of a metric of a batch. Raises: UserError."""
         fitted = fitted or plain._replace(y=self._fitted(plain.y, plain.outputs))
         metric = self.metrics.of_batch[name]
-        arguments = self._arguments(f"the metric {name}", metric, plain, fitted)
-        with blamed(f"the metric {name} failed", self.task):
-            return metric(*arguments)
+        with torch.no_grad(), blamed(f"the metric {name} failed", self.task):
+            return metric(*self.arguments_of(f"the metric {name}", metric, plain, fitted))
 
-    def tally_of(self, metrics: Mapping[str, Any]) -> Tally:
-        """Returns new counts for these metrics over all examples. Raises: UserError."""
-        return Tally(metrics, framework_on(self.device), positive_of(self.task))
+    def _are_classes(self, y: Nested) -> bool:
+        return (self.takes_classes or self.has_own_loss) and getattr(
+            y, "dtype", None
+        ) is torch.int64
 
-    def count(self, tally: Tally, batch: TorchBatch, size: int) -> None:
-        """Add the batch whose loss was computed last. Raises: UserError."""
-        if tally.is_idle or self.outputs is None:
-            return
-        if batch.y is None and tally.needs_targets:
-            raise UserError(
-                "the metrics need targets, but the items have none. Name them with label=."
-            )
-        plain = Compared(_detached(self._given_outputs), given_targets(batch))
-        fitted = Compared(self.outputs, self._fitted(batch.y, self.outputs))
-
-        def updating(name: str, update: Callable[[Any, Any], None]) -> None:
-            update(*self._arguments(f"the metric {name}", update, plain, fitted))
-
-        def predictions() -> Predictions:
-            if self.outputs_kind is None and self.metrics.names - {"auc"}:
-                aligned(None, *fitted)  # only the AUC needs no threshold
-            found = predictions_of(self.outputs_kind, *fitted, self.ignored)
-            if found.are_classes and (self.takes_classes or loading_of(self.task).outputs):
-                return found._replace(are_logits=self.outputs_kind != "class_probabilities")
-            return found
-
-        with torch.no_grad():
-            tally.add(*plain, size, predictions, updating)
-
-    def _accuracy(self, y: Nested) -> Mean:
-        try:
-            return accuracy_of(self.outputs_kind, self.outputs, y, self.ignored)
-        except UserError as error:
-            raise UserError(f"the metric accuracy does not fit this task: {error}") from None
-
-    def _targets(self, y: Nested) -> Targets | None:
-        """Returns the targets that the loss has compared, or None if they are not classes."""
-        may_be_classes = self.takes_classes or self.has_own_loss
-        if not (may_be_classes and isinstance(y, torch.Tensor) and y.dtype == torch.int64):
-            return None
-        return Targets(y, self.ignored)
+    def has_targets(self, y: Nested) -> Any:
+        """Returns whether the loss counts one of these fitted targets."""
+        return not self._are_classes(y) or (y != self.ignored).any()
 
     def mean_loss(self, batch: TorchBatch, size: int, loss: torch.Tensor) -> Mean:
         """Returns the newest loss with the weight of its batch. A sum becomes a mean."""
@@ -315,15 +244,15 @@ class Objective:
             return Mean(loss / size, size)
         if self.divisor is not None:
             return Mean(loss, self.divisor)
-        targets = self._targets(self._fitted(batch.y, self.outputs))
+        y = self._fitted(batch.y, self.outputs)
         is_known = not (self.has_own_loss or self.batch_weight)
-        if targets is None:  # a collate may join items that have several targets each
+        if not self._are_classes(y):  # a collate may join items that have several targets each
             has_rows = is_known and isinstance(batch.y, torch.Tensor) and batch.y.ndim > 0
             return Mean(loss, len(batch.y) if has_rows else size)
         if is_known and self._reduction == "mean":
-            return Mean(loss, targets.divisor(getattr(self._loss, "weight", None)))
+            return Mean(loss, divisor_of(y, self.ignored, getattr(self._loss, "weight", None)))
         # Without targets, the loss may be 0 / 0.
-        return Mean(loss, size * (targets.counted().any() | ~loss.isnan()))
+        return Mean(loss, size * (self.has_targets(y) | ~loss.isnan()))
 
     def _fitted(self, y: Nested, outputs: Nested) -> Nested:
         """Returns targets in the form that PyTorch's losses take. They would compare each of n
@@ -340,34 +269,32 @@ class Objective:
         return (y[:, 0] if is_column else y).long()
 
 
+def divisor_of(y: torch.Tensor, ignored: int, class_weights: torch.Tensor | None) -> torch.Tensor:
+    """Returns the sum by which PyTorch's cross-entropy divides."""
+    counted = y != ignored
+    return counted.sum() if class_weights is None else (class_weights[y * counted] * counted).sum()
+
+
 @contextmanager
 def _single_values_allowed(model: nn.Module) -> Iterator[None]:
     """Inside this context, a BatchNorm that gets one value for each channel uses its running
     statistics. It would raise an error, and a client's last batch can have a single example.
     """
-    resting = []
 
     def rest(layer: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
         if layer.training and inputs[0].numel() == inputs[0].shape[1]:
             layer.training = False
-            resting.append(layer)
+            stack.callback(setattr, layer, "training", True)
 
-    hooks = [
-        one.register_forward_pre_hook(rest)
-        for one in model.modules()
-        if isinstance(one, BATCH_NORMS)
-    ]
-    try:
+    with ExitStack() as stack:
+        for layer in model.modules():
+            if isinstance(layer, BATCH_NORMS):
+                stack.enter_context(layer.register_forward_pre_hook(rest))
         yield
-    finally:
-        for hook in hooks:
-            hook.remove()
-        for layer in resting:
-            layer.training = True
 
 
 def _without_loss(batch: TorchBatch) -> str:
-    key = batch.form and batch.form.label
+    key = batch.collated and batch.collated.label
     remedy = "Add them." if key in (None, "labels") else f"Rename the column {key!r}."
     return (
         "step() returned an output without a loss. A model from transformers computes the loss "
@@ -385,10 +312,6 @@ def _is_squeezed(outputs: Nested, y: Nested) -> bool:
 
 def _detached(outputs: Nested) -> Nested:
     return outputs.detach() if isinstance(outputs, torch.Tensor) else outputs
-
-
-def _class_of(loss: Any) -> Any:
-    return _CLASS_OF.get(loss) if inspect.isfunction(loss) else type(loss)
 
 
 def _is_of_pytorch(function: Any) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from fluffle.base.errors import nearest, printable
+from fluffle.base.errors import printable
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Gradient
@@ -21,6 +21,7 @@ from fluffle.worker.engines.torch.copies import arrays_of, tensors_on
 from fluffle.worker.engines.torch.tensors import tensor_of
 from fluffle.worker.torch_internals import add_to_each
 from fluffle.worker.training.interface import Job
+from fluffle.worker.training.optimizer_names import check_parameters, optimizer_class
 from fluffle.worker.training.seeds import Purpose, optimizer_group
 
 #: The keys of ``optimizer_parameters`` that clip gradients, with the meaning that Keras gives them.
@@ -70,10 +71,6 @@ class LocalOptimizer:
         # Few optimizers take the sparse gradients of an embedding, and no clipping does.
         is_sparse_adam = isinstance(self._inner, torch.optim.SparseAdam)
         self._needs_dense = not is_sparse_adam and (bool(self._clips) or self._inner is not None)
-        self._scaler: Any = None
-        self._min_scale = 0.0
-        self._rate = table.learning_rate
-        self._steps = 0
 
     def begin(self, job: Job, purpose: Purpose, scale: float | None) -> None:
         """Prepare a client's training. purpose: identifies the training within the turn.
@@ -81,15 +78,17 @@ class LocalOptimizer:
         scale: the loss scale of float16. A step that needs a smaller one raises GradientOverflow.
         With None, such a step is skipped, as in a plain loop.
         """
-        self._min_scale = scale or 0.0
+        kind = self._parameters[0].device.type
+        self._scaler = torch.amp.GradScaler(
+            kind, scale or LOSS_SCALES[0], enabled=self._scales_loss
+        )
+        self.skips_steps = scale is None
+        self._min_scale = scale if scale and self._scales_loss else 0.0
         schedule = self._table.version_schedule
         self._rate = self._table.learning_rate * (schedule.at(job.version) if schedule else 1.0)
         self._steps = 0
         if self._inner is None:
             return
-        if self._scales_loss:
-            kind = self._parameters[0].device.type
-            self._scaler = torch.amp.GradScaler(kind, scale or LOSS_SCALES[0])
         state = (job.state or {}) if self._keeps else {}
         kept = _state_in(state, optimizer_group(purpose), self._parameters[0].device)
         self._inner.state.clear()
@@ -108,12 +107,6 @@ class LocalOptimizer:
         }
         return dict(zip(state, arrays_of([*state.values()]), strict=True))
 
-    def step(self, loss: torch.Tensor, change: Change | None) -> None:
-        """Compute the gradients of this loss, change and clip them, and update the weights."""
-        self.clear()
-        self.add_gradients(loss)
-        self.apply(change)
-
     def clear(self) -> None:
         """Remove the gradients of the last step."""
         for parameter in self._parameters:
@@ -121,12 +114,11 @@ class LocalOptimizer:
 
     def add_gradients(self, loss: torch.Tensor) -> None:
         """Add the gradients of this loss to those of the step."""
-        (loss if self._scaler is None else self._scaler.scale(loss)).backward()
+        self._scaler.scale(loss).backward()
 
     def apply(self, change: Change | None, factor: float = 1.0) -> None:
         """Multiply the gradients by the factor, change and clip them, and update the weights."""
-        if self._scaler is not None:
-            self._scaler.unscale_(self._inner)
+        self._scaler.unscale_(self._inner)
         with torch.no_grad():
             for parameter in self._parameters if factor != 1 else ():
                 if parameter.grad is not None:
@@ -161,13 +153,10 @@ class LocalOptimizer:
             return
         for group in self._inner.param_groups:
             group["lr"] = rate
-        if self._scaler is None:
-            self._inner.step()
-        else:
-            self._scaler.step(self._inner)
-            self._scaler.update()
-            if self._scaler.get_scale() < self._min_scale:
-                raise GradientOverflow("a gradient overflows in float16")
+        self._scaler.step(self._inner)
+        self._scaler.update()
+        if self._scaler.get_scale() < self._min_scale:
+            raise GradientOverflow("a gradient overflows in float16")
 
 
 def _check_scaling(device: torch.device) -> None:
@@ -211,17 +200,10 @@ def _made(
     table: TrainingTable, parameters: Mapping[str, nn.Parameter], options: dict[str, Any]
 ) -> Any:
     """Returns the optimizer of ``torch.optim`` that the table names. Raises: UserError."""
-    kind = _class_of(table.optimizer)
+    kind = optimizer_class(table.optimizer, torch.optim, "torch.optim")
     groups = _groups(parameters, options.pop("no_decay", []))
     taken = [name for name in inspect.signature(kind).parameters if name not in ("params", "lr")]
-    for name in options:
-        if name not in taken:
-            near = nearest(name, [*taken, *_CLIPS])
-            meant = f"did you mean {near}? " if near else ""
-            raise UserError(
-                f"training.optimizer_parameters.{name}: {meant}torch.optim.{kind.__name__} takes "
-                f"{', '.join([*taken, *_CLIPS])}, and no_decay"
-            )
+    check_parameters(options, [*taken, *_CLIPS], f"torch.optim.{kind.__name__}")
     if kind is torch.optim.SGD:
         nesterov = table.nesterov and table.momentum > 0
         options = {"momentum": table.momentum, "nesterov": nesterov} | options
@@ -243,32 +225,8 @@ def _groups(parameters: Mapping[str, nn.Parameter], no_decay: Any) -> list[dict[
                 f"training.optimizer_parameters.no_decay: no weight has {text!r} in its name. The "
                 f"weights: {', '.join(list(parameters)[:40])}"
             )
-    spared = {key for key in parameters if any(str(text) in key for text in texts)}
-    groups: list[dict[str, Any]] = [
-        {"params": [value for key, value in parameters.items() if key not in spared]},
-        {
-            "params": [value for key, value in parameters.items() if key in spared],
-            "weight_decay": 0,
-        },
-    ]
+    groups: list[dict[str, Any]] = [{"params": []}, {"params": [], "weight_decay": 0}]
+    for key, parameter in parameters.items():
+        is_spared = any(str(text) in key for text in texts)
+        groups[is_spared]["params"].append(parameter)
     return [group for group in groups if group["params"]]
-
-
-def _class_of(name: str) -> Any:
-    """Returns the class of ``torch.optim`` with this name, in any case. Raises: UserError."""
-    known = {
-        made.__name__: made
-        for made in vars(torch.optim).values()
-        if inspect.isclass(made)
-        and issubclass(made, torch.optim.Optimizer)
-        and made.__name__ not in ("Optimizer", "LBFGS")  # LBFGS computes the loss itself
-    }
-    for spelled, made in known.items():
-        if spelled.lower() == name.lower():
-            return made
-    near = nearest(name, known)
-    meant = f". Did you mean {near}?" if near else ""
-    raise UserError(
-        f"training.optimizer = {name!r} must be one of these optimizers of torch.optim: "
-        f"{', '.join(sorted(known))}{meant}"
-    )

@@ -18,7 +18,7 @@ from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
 _PASSES = 50
 
 
-class Order:
+class EpochSampler:
     """The order of one task's training examples."""
 
     def __init__(self, task: TorchTask, batch_size: int) -> None:

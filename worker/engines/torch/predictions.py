@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple, SupportsFloat
+
+import numpy as np
 import torch
 
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import Nested
-from fluffle.worker.engines.torch.means import Mean
-from fluffle.worker.engines.torch.targets import Targets
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.metrics.predictions import Predictions, of_classes, of_labels
 from fluffle.worker.tasks.torch.task import Outputs
 
+#: The target that PyTorch's losses ignore by default.
+IGNORED = -100
 #: The output above which the model predicts yes.
 THRESHOLDS: dict[Outputs | None, float] = {"logit": 0.0, "probability": 0.5}
+
+
+class Mean(NamedTuple):
+    """The mean over one batch, and how much the batch counts, such as its number of targets."""
+
+    value: SupportsFloat
+    weight: SupportsFloat
 
 
 def aligned(kind: Outputs | None, outputs: Nested, y: Nested) -> tuple[torch.Tensor, torch.Tensor]:
@@ -49,10 +59,15 @@ def aligned(kind: Outputs | None, outputs: Nested, y: Nested) -> tuple[torch.Ten
 def accuracy_of(kind: Outputs | None, outputs: Nested, y: Nested, ignored: int) -> Mean:
     """Returns the share of right predictions in a batch. Raises: UserError."""
     scores, truth = aligned(kind, outputs, y)
-    if kind not in THRESHOLDS:
-        return Targets(truth, ignored).accuracy(scores.argmax(1))
-    labels = torch.where(truth == ignored, ignored, (truth > 0.5).long())
-    return Targets(labels, ignored).accuracy(scores > THRESHOLDS[kind])
+    if kind in THRESHOLDS:
+        right = (scores > THRESHOLDS[kind]) == (truth > 0.5)
+    else:
+        right = scores.argmax(1) == truth
+    if truth.ndim == 1 and truth.is_cpu:  # NumPy counts so few several times as fast
+        hits = view_of(right)[view_of(truth) != ignored]
+        return Mean(np.count_nonzero(hits) / max(len(hits), 1), len(hits))
+    counted = truth != ignored
+    return Mean((right & counted).sum() / counted.sum(), counted.sum())
 
 
 def predictions_of(kind: Outputs | None, outputs: Nested, y: Nested, ignored: int) -> Predictions:

@@ -46,12 +46,14 @@ class Probe:
     def weight_example(self) -> str:
         """Returns code for a message: a ``batch_weight`` that counts this task's targets."""
         with seeded(self.seed):
-            form = self.batch().form
-        if form is None or form.label is None:
+            collated = self.batch().collated
+        if collated is None or collated.label is None:
             return "batch_weight=lambda batch: …"
-        is_attribute = hasattr(form.given, str(form.label)) and not hasattr(form.given, "keys")
-        y = f"batch.{form.label}" if is_attribute else f"batch[{form.label!r}]"
-        shifted = f" (for next tokens, count {y}[:, 1:])" * (form.label == "labels")
+        is_attribute = hasattr(collated.given, str(collated.label)) and not hasattr(
+            collated.given, "keys"
+        )
+        y = f"batch.{collated.label}" if is_attribute else f"batch[{collated.label!r}]"
+        shifted = f" (for next tokens, count {y}[:, 1:])" * (collated.label == "labels")
         return f"batch_weight=lambda batch: ({y} != {self.objective.ignored}).sum(){shifted}"
 
     def batch(self) -> TorchBatch:

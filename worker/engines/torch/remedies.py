@@ -14,7 +14,7 @@ from fluffle.worker.engines.torch.process import device
 
 _ON_CPU = "To train on the CPU, set CUDA_VISIBLE_DEVICES=-1."
 #: How many causes of an error are searched. Causes can form a circle.
-_MOST_CAUSES = 20
+_MAX_CAUSES = 20
 #: PyTorch raises RuntimeError or TypeError for nearly all of these, so only its words tell them
 #: apart. The first that fits is used.
 _REMEDIES = {
@@ -57,7 +57,7 @@ def remedy_for(error: BaseException) -> str | None:
     if device().type == "cpu":
         return None
     cause: BaseException | None = error
-    for _ in range(_MOST_CAUSES):
+    for _ in range(_MAX_CAUSES):
         if cause is None:
             break
         for words, remedy in _REMEDIES.items():

@@ -30,6 +30,8 @@ def view_of(tensor: torch.Tensor) -> NDArray[Any]:
     return array
 
 
-def array_of(tensor: torch.Tensor) -> NDArray[Any]:
-    """Returns a copy of a tensor's values."""
-    return np.array(view_of(tensor), order="C", copy=True)
+def shown(value: Any) -> str:
+    """Returns a tensor's dtype and shape for a message, or another value's type."""
+    if not isinstance(value, torch.Tensor):
+        return type(value).__name__
+    return f"{str(value.dtype).removeprefix('torch.')}{list(value.shape)}"

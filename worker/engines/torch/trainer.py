@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -16,29 +16,24 @@ from numpy.typing import NDArray
 from fluffle.base.generators import seeded
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.spread import MEASURES
-from fluffle.schemas.tensors import Array, group, misfit, not_finite, spec
+from fluffle.schemas.tensors import Array, group, not_finite, spec
 from fluffle.worker.aliases import Gradient
 from fluffle.worker.data.structure import labels_of
 from fluffle.worker.engines.torch.batches import Batches, TorchBatch
 from fluffle.worker.engines.torch.copies import arrays_of, tensors_on
-from fluffle.worker.engines.torch.frozen import Frozen
 from fluffle.worker.engines.torch.lightning import Counters
-from fluffle.worker.engines.torch.means import Means
 from fluffle.worker.engines.torch.members import move_members
+from fluffle.worker.engines.torch.meter import Meter
 from fluffle.worker.engines.torch.micro_batches import MicroBatches, Parts
 from fluffle.worker.engines.torch.objective import Objective
-from fluffle.worker.engines.torch.optimizers import (
-    LOSS_SCALES,
-    Change,
-    GradientOverflow,
-    LocalOptimizer,
-)
-from fluffle.worker.engines.torch.order import Order
+from fluffle.worker.engines.torch.optimizers import LOSS_SCALES, GradientOverflow, LocalOptimizer
+from fluffle.worker.engines.torch.order import EpochSampler
+from fluffle.worker.engines.torch.predictions import Mean
 from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
 from fluffle.worker.engines.torch.remedies import naming_remedies
-from fluffle.worker.engines.torch.tensors import array_of
-from fluffle.worker.engines.torch.weights import Weights, new_model, unused_keys
+from fluffle.worker.engines.torch.tensors import view_of
+from fluffle.worker.engines.torch.weights import new_weights
 from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
 from fluffle.worker.tasks.registry import users_code
@@ -62,18 +57,15 @@ class TorchTrainer(ModelTrainer):
     adopts_plans = False
     task: TorchTask
 
-    def __init__(self, plan: Plan, adapt: Callable[[Probe], Probe]) -> None:
+    def __init__(self, plan: Plan, adapt: Callable[[Probe], Probe] = lambda same: same) -> None:
         """adapt: may replace the objective and the batches. Raises: UserError for models and plans
         that cannot be trained.
         """
         super().__init__(plan)
         self._adapt = adapt
         _check_algorithm(plan, self._algorithm)
-        self.model = new_model(self.task, plan.seed)
-        self.weights = Weights(
-            self.model, plan.weights, device(), unused_keys(self.task, self.model)
-        )
-        self.frozen = Frozen(self.model)
+        self.weights = new_weights(plan, self.task, device())
+        self.model = self.weights.model
         self.counters = Counters(self.model)
         move_members(self.task, device())
         self.objective = Objective(self.task, self.model, device())
@@ -102,7 +94,7 @@ class TorchTrainer(ModelTrainer):
         examples; UserError for errors in the task's code; TrainingStopped.
         """
         use_one_core()
-        of_epoch = self.order.length(len(self._indices_of(job.client)))
+        of_epoch = self.sampler.length(len(self._indices_of(job.client)))
         train = partial(self._train, job, stop)
         try:
             return self._train_turn(base, job, of_epoch, train, self._gradient_at)
@@ -112,10 +104,10 @@ class TorchTrainer(ModelTrainer):
             raise
 
     @cached_property
-    def order(self) -> Order:
+    def sampler(self) -> EpochSampler:
         """The order of the training examples. Raises: UserError."""
         with users_code(self.task):
-            return Order(self.task, self.plan.training.batch_size)
+            return EpochSampler(self.task, self.plan.training.batch_size)
 
     def _batch_size(self, part: str, training: bool) -> int:
         """Returns how many examples the model gets at once. Raises: UserError."""
@@ -151,8 +143,10 @@ class TorchTrainer(ModelTrainer):
         # the turn would make results depend on the slots. So the training begins again.
         for scale in LOSS_SCALES:
             with suppress(GradientOverflow):
-                return self._train_scaled(whole, job, given, purpose, stop, scale)
-        trained = self._train_scaled(whole, job, given, purpose, stop, None)
+                self._optimizer.begin(job, purpose, scale)
+                return self._run_epochs(job, stop, whole, given, purpose)
+        self._optimizer.begin(job, purpose, None)
+        trained = self._run_epochs(job, stop, whole, given, purpose)
         if all(map(np.array_equal, group("trainable", whole), group("trainable", trained.tensors))):
             raise UserError(
                 "no weight has changed, because the gradients overflow in float16 with any loss "
@@ -160,14 +154,8 @@ class TorchTrainer(ModelTrainer):
             )
         return trained
 
-    def _train_scaled(
-        self,
-        whole: Tensors,
-        job: Job,
-        given: Given,
-        purpose: Purpose,
-        stop: Stop,
-        scale: float | None,
+    def _run_epochs(
+        self, job: Job, stop: Stop, whole: Tensors, given: Given, purpose: Purpose
     ) -> TrainingResult:
         whole = self._checked(whole)
         indices = self._indices_of(job.client)
@@ -176,11 +164,9 @@ class TorchTrainer(ModelTrainer):
         batches = self.prepared("dataset", training=True).batches
         context = self._context(whole, given, sums)
         epochs: list[Indices] = []
-        means = Means()
-        tally = self.objective.tally_of(self.objective.metrics.of_training)
+        meter = Meter(self.objective, self.objective.metrics.of_training)
         with seeded(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
             self._load(whole, training=True)
-            self._optimizer.begin(job, purpose, scale)
             for still, chosen, is_last in self._epochs_of(indices, job, rng):
                 self.objective.batch_index = 0
                 epochs.append(chosen)
@@ -188,43 +174,36 @@ class TorchTrainer(ModelTrainer):
                     for parts in self._training_batches(batches, chosen):
                         if stop is not None and stop():
                             raise TrainingStopped
-                        for size, batch, loss in self._step(parts, context, is_last):
-                            if is_last:
-                                means.add(self.objective.measured(batch, size, loss))
-                                self.objective.count(tally, batch, size)
-            of_all = tally.values()
-        self.frozen.check()
-        metrics = means.values() | of_all
+                        self._step(parts, context, meter if is_last else None)
+            metrics = meter.values()
+        self.weights.check_frozen()
         state = self._optimizer.kept(purpose)
-        added = {name: array_of(total) for name, total in sums.items()}
+        added = {name: view_of(total) for name, total in sums.items()}
         tensors = self.weights.read()
         if not math.isfinite(metrics.get("loss", 0.0)) or not_finite(self._outward(tensors)):
             self._check_inputs("dataset", indices, {"loss": math.nan})
-            if scale is not None:
-                with users_code(self.task):
-                    self._check_batches(batches, epochs)
+            if not self._optimizer.skips_steps:
+                self._check_batches(batches, epochs)
         return TrainingResult(tensors, len(indices), metrics, state=state, sums=added)
 
     def _check_batches(self, batches: Batches, epochs: list[Indices]) -> None:
         """Raises: UserError if a batch also gives NaN with weights that no step has changed."""
         self._reset(training=True)
         steps = (parts for chosen in epochs for parts in self._training_batches(batches, chosen))
-        with seeded(self.plan.seed), torch.enable_grad():
+        with seeded(self.plan.seed), torch.enable_grad(), users_code(self.task):
             for parts in steps:
                 self._optimizer.clear()
-                micro = MicroBatches(self.objective)
-                for size, batch in micro.of(parts):
-                    loss = self.objective.loss(batch, size)
-                    micro.backward(micro.weighed(batch, loss), torch.Tensor.backward)
-                    value, weight = map(float, self.objective.mean_loss(batch, size, loss))
-                    total = sum(p.grad.sum() for p in self._parameters if p.grad is not None)
-                    if not math.isfinite(total + (value if weight else 0.0)):
-                        raise UserError(
-                            f"the {'gradient' if math.isfinite(value) else 'loss'} is not finite "
-                            f"for a batch of {size}, also with the untrained model. Look for NaN "
-                            "in the examples, and for 0 / 0, log(0) or sqrt(0) in the loss. Divide "
-                            "by count.clamp(min=1)."
-                        )
+                means = self._add_gradients(parts, 1.0)
+                loss = sum(float(one.value) for one in means)
+                gradient = sum(p.grad.sum() for p in self._parameters if p.grad is not None)
+                counted = sum(float(one.value) for one in means if one.weight)
+                if not math.isfinite(counted + gradient):
+                    raise UserError(
+                        f"the {'gradient' if math.isfinite(loss) else 'loss'} is not finite for a "
+                        f"batch of {parts[0][0]}, also with the untrained model. Look for NaN in "
+                        "the examples, and for 0 / 0, log(0) or sqrt(0) in the loss. Divide by "
+                        "count.clamp(min=1)."
+                    )
 
     def _epochs_of(
         self, indices: Indices, job: Job, rng: np.random.Generator
@@ -232,15 +211,15 @@ class TorchTrainer(ModelTrainer):
         """Yields for each epoch: the weights that do not change, the examples in their order, and
         whether this is the last epoch.
         """
-        epochs, of_last = self._counts(self.order.length(len(indices)), job)
+        epochs, of_last = self._counts(self.sampler.length(len(indices)), job)
         *earlier, last = self._stages
         for stage in earlier:
             epochs -= stage.epochs
             for _ in range(stage.epochs):
-                yield stage.still, self.order.epoch(indices, rng), False
+                yield stage.still, self.sampler.epoch(indices, rng), False
         for _ in range(epochs - 1):
-            yield last.still, self.order.epoch(indices, rng), False
-        yield last.still, self.order.epoch(indices, rng)[:of_last], True
+            yield last.still, self.sampler.epoch(indices, rng), False
+        yield last.still, self.sampler.epoch(indices, rng)[:of_last], True
 
     def _training_batches(self, batches: Batches, indices: Indices) -> Iterator[Parts]:
         """Yields the batch of each step, as a list of its micro batches."""
@@ -257,42 +236,45 @@ class TorchTrainer(ModelTrainer):
         x = self.task.augment(batch.x)
         return size, batch if x is batch.x else batch._replace(x=x)
 
-    def _step(
-        self, parts: Parts, context: Context, measured: bool
-    ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
-        """Apply one step of the optimizer. Yields each micro batch with the algorithm's loss."""
-        changes = type(self._algorithm).gradients is not Algorithm.gradients
-        change = partial(self._changed, context) if changes else None
-        if len(parts) > 1:
-            yield from self._step_in_parts(parts, context, change, measured)
-        else:
-            size, batch = parts[0]
-            loss = self._loss_of_algorithm(batch, size, context, measured)
-            self._optimizer.step(loss, change)
-            yield size, batch, loss
-        self.objective.batch_index += 1
-
-    def _step_in_parts(
-        self, parts: Parts, context: Context, change: Change | None, measured: bool
-    ) -> Iterator[tuple[int, TorchBatch, torch.Tensor]]:
-        micro = MicroBatches(self.objective)
-        task_loss = context.loss_of
-
-        def weighed(batch: Any, predicted: Any) -> torch.Tensor:
-            return micro.weighed(batch, task_loss(batch, predicted))
-
-        context = replace(context, loss_of=weighed)
+    def _step(self, parts: Parts, context: Context, meter: Meter | None) -> None:
+        """Apply one step of the optimizer. meter: gets the algorithm's loss of each part."""
         # A correction afterwards would also change the gradient of an algorithm's own terms.
         has_terms = type(self._algorithm).loss is not Algorithm.loss
+        micro = MicroBatches(self.objective, parts, self._divisor_of(parts) if has_terms else 0.0)
+        weighing = replace(context, loss_of=micro.loss_of) if len(parts) > 1 else context
         self._optimizer.clear()
-        for size, batch in micro.of(parts, self._divisor_of(parts) if has_terms else 0.0):
-            loss = self._loss_of_algorithm(batch, size, context, measured)
+        for size, batch in micro:
+            with self.objective.forward_pass(size):
+                loss, has_task_loss = algorithms_loss(self._algorithm, self.model, batch, weighing)
+            if meter and not has_task_loss:  # the metrics need the batch's outputs
+                self.weights.set_mode(training=False)
+                with torch.no_grad():
+                    self.objective.loss(batch, size)
+                self.weights.set_mode(training=True)
             micro.backward(loss, self._optimizer.add_gradients)
-            yield size, batch, loss
+            if meter:
+                meter.add(size, batch, loss)
+        changes = type(self._algorithm).gradients is not Algorithm.gradients
+        change = partial(self._changed, context) if changes else None
         self._optimizer.apply(change, 1.0 if has_terms else micro.correction)
+        self.objective.batch_index += 1
+
+    def _add_gradients(self, parts: Parts, factor: float) -> list[Mean]:
+        """Add the gradient of the task's loss of a batch. Returns each part's loss."""
+        micro = MicroBatches(self.objective, parts, self._divisor_of(parts))
+        losses = []
+        for size, batch in micro:
+            with self.objective.forward_pass(size):
+                loss = micro.loss_of(batch, self.objective.predict(batch))
+            if loss.requires_grad:
+                (loss * factor * micro.share).backward()
+            losses.append(self.objective.mean_loss(batch, size, loss))
+        return losses
 
     def _divisor_of(self, parts: Parts) -> float:
         """Returns by what the task's loss of the whole batch divides. This costs a forward pass."""
+        if len(parts) == 1:  # nothing is weighed
+            return 0.0
         total = 0.0
         with torch.no_grad(), self.weights.holding(frozenset(range(len(self.weights.spec)))):
             for size, batch in parts:
@@ -300,32 +282,17 @@ class TorchTrainer(ModelTrainer):
                 total += float(self.objective.mean_loss(batch, size, loss).weight)
         return total
 
-    def _loss_of_algorithm(
-        self, batch: Any, size: int, context: Context, measured: bool
-    ) -> torch.Tensor:
-        with self.objective.allowing(size), self.objective.precision():
-            loss, has_task_loss = algorithms_loss(self._algorithm, self.model, batch, context)
-        if measured and not has_task_loss:  # the metrics need the batch's outputs
-            self.weights.set_mode(training=False)
-            with torch.no_grad():
-                self.objective.loss(batch, size)
-            self.weights.set_mode(training=True)
-        return loss
-
     def _changed(self, context: Context, gradients: Sequence[Gradient]) -> Sequence[Gradient]:
         with algorithms_code(self._algorithm):
             return self._algorithm.gradients(gradients, context)
 
     def _context(self, whole: Tensors, given: Given, sums: dict[str, torch.Tensor]) -> Context:
         """Returns what the algorithm can use. Its arrays become tensors when it first asks."""
-        arrays: dict[str | None, Sequence[Array]] = {None: group("trainable", whole)}
-        arrays.update(given.items())
-        tensors: dict[str | None, list[torch.Tensor]] = {}
 
+        @cache
         def tensors_of(name: str | None) -> list[torch.Tensor]:
-            if name not in tensors:
-                tensors[name] = tensors_on(device(), [*map(np.asarray, arrays[name])])
-            return tensors[name]
+            arrays = group("trainable", whole) if name is None else given[name]
+            return tensors_on(device(), [*map(np.asarray, arrays)])
 
         def add(name: str, value: Any) -> None:
             value = torch.as_tensor(value, dtype=torch.float32, device=device()).detach()
@@ -350,31 +317,17 @@ class TorchTrainer(ModelTrainer):
         indices = self._indices_of(job.client)
         rng = job.streams(self.plan.seed).generator("gradient")
         batches = self.prepared("dataset", training=True).batches
-        micro = MicroBatches(self.objective)
-
-        def add_gradients() -> None:
+        whole = self._checked(whole)
+        for parameter in self._parameters:
+            parameter.grad = torch.zeros_like(parameter)
+        with seeded(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
+            self._load(whole, training=True)
             for parts in self._training_batches(batches, indices):
-                share = sum(size for size, _ in parts) / len(indices)
-                is_whole = len(parts) == 1
-                for size, batch in micro.of(parts, 0.0 if is_whole else self._divisor_of(parts)):
-                    loss = self.objective.loss(batch, size)
-                    weighed = loss if is_whole else micro.weighed(batch, loss)
-                    micro.backward(weighed * share, torch.Tensor.backward)
-
-        with seeded(int(rng.integers(2**63))), torch.enable_grad():
-            self._load(self._checked(whole), training=True)
-            for parameter in self._parameters:
-                parameter.grad = torch.zeros_like(parameter)
-            with users_code(self.task):
-                add_gradients()
+                self._add_gradients(parts, sum(size for size, _ in parts) / len(indices))
         return arrays_of([parameter.grad for parameter in self._parameters])
 
     def _checked(self, whole: Tensors) -> Tensors:
-        if wrong := misfit(spec(whole), self.weights.spec):
-            raise ValueError(
-                f"these weights do not fit the model of {self.plan.task.name}: {wrong}"
-            )
-        return whole
+        return self.weights.checked(whole, self.plan.task.name)
 
     def _load(self, whole: Tensors, training: bool) -> None:
         self.weights.load(whole)
@@ -389,7 +342,7 @@ class TorchTrainer(ModelTrainer):
 
     def _measure_all(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
         metrics = self.measure(self.objective.metrics.over_all, weights, part, indices)
-        self.frozen.check()
+        self.weights.check_frozen()
         return metrics
 
     def _collect(self, weights: Tensors, scores: Scores) -> None:
@@ -401,15 +354,13 @@ class TorchTrainer(ModelTrainer):
         """Returns the loss, the metrics of a batch, and these metrics over all examples."""
         use_one_core()
         probe = self.prepared(part, training=False)
-        means = Means()
-        tally = self.objective.tally_of(over_all)
+        meter = Meter(self.objective, over_all)
         with seeded(self.plan.seed), torch.no_grad(), users_code(self.task):
             if weights is not self._evaluated:  # by client, one model is measured many times
                 self._load(weights, training=False)
             for size, batch, loss in self._evaluating(probe, indices):
-                means.add(self.objective.measured(batch, size, loss))
-                self.objective.count(tally, batch, size)
-            return means.values() | tally.values()
+                meter.add(size, batch, loss)
+            return meter.values()
 
     def _evaluating(
         self, probe: Probe, indices: Indices
@@ -439,11 +390,11 @@ class TorchTrainer(ModelTrainer):
                 outputs = self.objective.outputs
                 if not (isinstance(batch.y, torch.Tensor) and isinstance(outputs, torch.Tensor)):
                     return None
-                labels = labels_of(array_of(batch.y))
+                labels = labels_of(view_of(batch.y).copy())
                 if labels is None or outputs.ndim != 2 or len(labels) != len(outputs):
                     return None
                 true.append(labels)
-                predicted.append(array_of(outputs.argmax(1)))
+                predicted.append(view_of(outputs.argmax(1)))
         pairs = np.concatenate(true), np.concatenate(predicted)
         return counted(*pairs, outputs.shape[1], self.objective.ignored)
 

@@ -8,9 +8,7 @@ import torch
 from torch.nn import Parameter
 
 from fluffle.base.generators import seeded
-from fluffle.schemas import Plan
 from fluffle.schemas.provenance import Trial
-from fluffle.worker.engines.torch.earlier import adapted
 from fluffle.worker.engines.torch.probe import Probe
 from fluffle.worker.engines.torch.process import on_one_core
 from fluffle.worker.engines.torch.trainer import TorchTrainer
@@ -18,9 +16,8 @@ from fluffle.worker.engines.trial import measured, trial_values
 
 
 @on_one_core()
-def trial_of(plan: Plan) -> Trial | None:
+def trial_of(trainer: TorchTrainer) -> Trial | None:
     """Returns None if the task does not do the same twice."""
-    trainer = TorchTrainer(plan, adapted)
     probe = trainer.prepared("dataset", training=True)
     probe.reset(True)
     state = trainer.model.state_dict(keep_vars=True)

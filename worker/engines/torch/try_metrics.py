@@ -12,7 +12,7 @@ from fluffle.base.generators import seeded
 from fluffle.schemas import UserError
 from fluffle.schemas.criterion import NAMED
 from fluffle.worker.checks.batch_means import Array, doubt_means, examples_to_try
-from fluffle.worker.engines.torch.objective import Compared
+from fluffle.worker.engines.torch.objective import LossInputs
 from fluffle.worker.engines.torch.process import device
 from fluffle.worker.engines.torch.tensors import tensor_of, view_of
 from fluffle.worker.engines.torch.trainer import TorchTrainer
@@ -46,7 +46,7 @@ def _doubt(trainer: TorchTrainer, functions: dict[str, Any]) -> None:
         return 0.0
 
     def value(name: str, outputs: Array, y: Array) -> float:
-        plain = Compared(*(tensor_of(one).to(device()) for one in (outputs, y)))
+        plain = LossInputs(*(tensor_of(one).to(device()) for one in (outputs, y)))
         return float(trainer.objective.metric_of(name, plain))
 
     indices = examples_to_try(trainer.task)

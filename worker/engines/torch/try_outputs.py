@@ -68,7 +68,11 @@ def advice(objective: Objective, batch: TorchBatch) -> str:
             " PyTorch takes the classes from axis 1. If they are on the last axis, let the model "
             "return logits.movedim(-1, 1)."
         )
-    if batch.form and isinstance(batch.form.given, list | tuple) and len(batch.form.given) > 2:
+    if (
+        batch.collated
+        and isinstance(batch.collated.given, list | tuple)
+        and len(batch.collated.given) > 2
+    ):
         return " If y is not the label, set label= to its position in both items and batches."
     return ""
 

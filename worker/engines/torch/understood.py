@@ -53,7 +53,7 @@ def check_label(task: TorchTask) -> None:
             )
 
 
-def tell_of_label(task: TorchTask) -> None:
+def log_label(task: TorchTask) -> None:
     """Name the part that is taken as the label, unless the user has named it or items are pairs."""
     item = _first_item(task)
     place = label_place(item, None)
@@ -71,7 +71,7 @@ def tell_of_label(task: TorchTask) -> None:
         )
 
 
-def tell_of_training_step(task: TorchTask, model: nn.Module) -> None:
+def log_training_step(task: TorchTask, model: nn.Module) -> None:
     """Say whether a model's ``training_step`` is used."""
     if uses_training_step(task, model):
         _log.info(

@@ -21,9 +21,9 @@ import torch
 from torch import nn
 
 from fluffle.base.generators import seeded
-from fluffle.schemas import Tensors, UserError
+from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.training import WeightsTable
-from fluffle.schemas.tensors import DTYPES, is_bounded, spec
+from fluffle.schemas.tensors import DTYPES, is_bounded, misfit, spec
 from fluffle.worker.engines.torch import process
 from fluffle.worker.engines.torch.adapters import replaced_keys
 from fluffle.worker.engines.torch.batches import Batches
@@ -35,11 +35,14 @@ from fluffle.worker.engines.torch.objective import Objective
 from fluffle.worker.engines.torch.remedies import remedy_for
 from fluffle.worker.engines.torch.tensors import view_of
 from fluffle.worker.tasks.named_arrays import as_tensor, own_array, tensor_name
+from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.torch.task import TorchTask, has_module
 from fluffle.worker.torch_internals import buffers_of
 from fluffle.worker.training.travel import Group, Travel, grouped
 
 _CPU = torch.device("cpu")
+#: By their number of bytes.
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def new_model(task: TorchTask, seed: int) -> nn.Module:
@@ -58,11 +61,13 @@ def new_model(task: TorchTask, seed: int) -> nn.Module:
     return model
 
 
-def unused_keys(task: TorchTask, model: nn.Module) -> list[str]:
-    """Returns the keys of frozen weights that have no effect, and that may differ in each start of
-    a script: PEFT keeps the random head that it has replaced.
-    """
-    return replaced_keys(model) if has_module(task) else []
+def new_weights(plan: Plan, task: Task, device: torch.device = _CPU) -> Weights:
+    """Returns the weights of a new model on this device. Raises: UserError."""
+    assert isinstance(task, TorchTask)
+    model = new_model(task, plan.seed)
+    # PEFT keeps the random head that it has replaced, which differs in each start of a script.
+    unused = replaced_keys(model) if has_module(task) else []
+    return Weights(model, plan.weights, device, unused)
 
 
 def _make_lazy_weights(task: TorchTask, model: nn.Module, seed: int) -> None:
@@ -131,7 +136,7 @@ class Weights:
     ) -> None:
         """Freeze what the table says, and move the model to the device. Raises: UserError.
 
-        unused: the result of ``unused_keys``.
+        unused: the keys of frozen weights that have no effect.
         """
         state = model.state_dict(keep_vars=True)
         _check_state(state)
@@ -170,18 +175,33 @@ class Weights:
         self.spec = spec(self.first)
         used = {name for key, name in self.names.items() if key not in unused}
         self.travel = Travel(self.first, self.groups, unused=self.groups.keys() - used)
-        self._model = model
+        self.model = model
         _move(model, device)
         self._unsent_values = [place.tensor.clone() for place in self._unsent]
         #: The layers' attributes, such as a hidden state, and what they are in a new model.
         self._attributes = [(one, one.copy()) for one in _attributes_of(model)]
         #: The trainable weights, in the order of messages.
         self.parameters = [p.tensor for p in self._places.values() if p.tensor.requires_grad]
+        #: The key in the ``state_dict`` for each name in messages.
+        self.keys = {name: place.key for name, place in self._places.items()}
+        self._frozen = [key for key, one in model.named_parameters() if not one.requires_grad]
+        self._checksums = _checksums(model, self._frozen)
 
-    @property
-    def keys(self) -> dict[str, str]:
-        """The key in the ``state_dict`` for each name in messages."""
-        return {name: place.key for name, place in self._places.items()}
+    def checked(self, whole: Tensors, task_name: str) -> Tensors:
+        """Returns the whole model. Raises: ValueError if it has other names, shapes or dtypes."""
+        if wrong := misfit(spec(whole), self.spec):
+            raise ValueError(f"these weights do not fit the model of {task_name}: {wrong}")
+        return whole
+
+    def check_frozen(self) -> None:
+        """Raises: UserError if a frozen parameter is no longer that of a new model."""
+        for key, checksum in _checksums(self.model, self._frozen).items():
+            if checksum != self._checksums[key]:
+                raise UserError(
+                    f"the model changes its frozen parameter {key}, but clients do not send frozen "
+                    "parameters. Make it a buffer. Or leave requires_grad on, and use it under "
+                    "torch.no_grad(), as for an averaged teacher."
+                )
 
     def read(self) -> Tensors:
         """Returns the whole model as it is now."""
@@ -206,7 +226,7 @@ class Weights:
 
     def set_mode(self, training: bool) -> None:
         """Call the model's ``train`` or ``eval``. A layer with frozen statistics never trains."""
-        self._model.train(training)
+        self.model.train(training)
         for module in self._resting:
             module.training = False
 
@@ -226,6 +246,18 @@ class Weights:
                 parameter.requires_grad_(True)
             for place, value in zip(buffers, values, strict=True):
                 place.tensor.copy_(value)
+
+
+def _checksums(model: nn.Module, keys: list[str]) -> dict[str, int]:
+    """A copy would double the memory. Adds the bits, because changes of values may cancel out."""
+    if not keys:
+        return {}
+    parameters = dict(model.named_parameters())
+    bits = (
+        parameters[key].detach().view(_INTEGERS[parameters[key].element_size()]) for key in keys
+    )
+    sums = torch.stack([one.sum(dtype=one.dtype).long() for one in bits])
+    return dict(zip(keys, sums.tolist(), strict=True))
 
 
 def _places_of(model: nn.Module) -> dict[int, _Place]:

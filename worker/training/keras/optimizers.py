@@ -4,33 +4,26 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Sequence
-from typing import Any
 
 import keras
 import numpy as np
 
-from fluffle.base.errors import nearest, printable
+from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Variable
+from fluffle.worker.training.optimizer_names import check_parameters, optimizer_class
 
 
 def of_keras(table: TrainingTable) -> keras.Optimizer:
     """Returns the Keras optimizer that this table names. Raises: UserError if Keras has no such
     optimizer, or if the optimizer does not accept the parameters.
     """
-    kind = _class_of(table.optimizer)
+    kind = optimizer_class(table.optimizer, keras.optimizers, "keras.optimizers")
     parameters = dict(table.optimizer_parameters or {})
     no_decay = parameters.pop("no_decay", [])
     taken = [n for n in inspect.signature(kind.__init__).parameters if n not in _NO_PARAMETERS]
-    for name in parameters:
-        if name not in taken:
-            near = nearest(name, taken)
-            meant = f"did you mean {near}? " if near else ""
-            raise UserError(
-                f"training.optimizer_parameters.{name}: {meant}{kind.__name__} takes "
-                f"{', '.join(taken)}, and no_decay"
-            )
+    check_parameters(parameters, taken, kind.__name__)
     if table.optimizer.lower() == "sgd":
         parameters = {"momentum": table.momentum, "nesterov": table.nesterov} | parameters
     try:
@@ -72,25 +65,3 @@ def build(optimizer: keras.Optimizer, variables: Sequence[Variable]) -> dict[int
 
 #: Arguments that ``optimizer_parameters`` cannot set. Some of them have their own keys.
 _NO_PARAMETERS = ("self", "learning_rate", "name", "kwargs", "loss_scale_factor")
-
-
-def _class_of(name: str) -> Any:
-    """Returns the class of keras.optimizers with this name, in any letter case. Raises:
-    UserError.
-    """
-    known = {
-        made.__name__: made
-        for made in vars(keras.optimizers).values()
-        if inspect.isclass(made)
-        and issubclass(made, keras.optimizers.Optimizer)
-        and made.__name__ not in ("Optimizer", "LossScaleOptimizer", "MultiOptimizer")
-    }
-    by_name = {made.lower(): made for made in known}
-    if name.lower() in by_name:
-        return known[by_name[name.lower()]]
-    near = nearest(name, known)
-    meant = f". Did you mean {near}?" if near else ""
-    raise UserError(
-        f"training.optimizer = {name!r} must be sgd, adam, or another optimizer of "
-        f"keras.optimizers: {', '.join(sorted(known))}{meant}"
-    )

@@ -16,7 +16,8 @@ import numpy as np
 
 from fluffle.base.errors import describe
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.tensors import Array, dtype_name, is_float
+from fluffle.schemas.tensors import Array
+from fluffle.worker.tasks.named_arrays import why_unfit
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.interface import InitialWeights
 from fluffle.worker.training.keras.building import seeded
@@ -83,11 +84,4 @@ def _misfit(key: str, ours: Array, found: Mapping[str, Array], group: Group) -> 
         return "the weight is frozen, and every worker builds it from the task"
     if group == "keep":
         return "clients keep this weight and do not send it"
-    if key not in found:
-        return "the file does not contain this weight"
-    theirs = found[key]
-    if theirs.shape != ours.shape:
-        return f"the file has {theirs.shape}, but the task needs {ours.shape}"
-    if theirs.dtype != ours.dtype and not (is_float(theirs) and is_float(ours)):
-        return f"the file has {dtype_name(theirs)}, but the task needs {dtype_name(ours)}"
-    return ""
+    return why_unfit(found.get(key), ours, "the file")
