@@ -13,6 +13,7 @@ from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
 from fluffle.aggregator.observers.base import Observer
 from fluffle.aggregator.strategies.balanced import memory_note
 from fluffle.aggregator.strategies.base import State
+from fluffle.aggregator.strategies.fedbuff import rounds_note
 from fluffle.aggregator.strategies.scores import decisive
 from fluffle.schemas.criterion import criterion_of, metric_text
 
@@ -60,9 +61,9 @@ class Progress(Observer):
 
     def _say_formula(self, state: State) -> None:
         strategy, _, _ = self._coordinator.plugins()
-        if note := memory_note(strategy, state):
+        if note := memory_note(strategy, state) or rounds_note(self._coordinator.experiment):
             # This module's logger is off beside a live display, but this line must show.
-            logging.getLogger(memory_note.__module__).info(note)
+            logging.getLogger("fluffle.aggregator.strategies").info(note)
 
     def _counted(self) -> str:
         """Returns the number of counted updates, and the newest value of the deciding metric."""

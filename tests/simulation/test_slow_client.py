@@ -52,6 +52,16 @@ def test_the_default_ends_at_the_mean_of_all_examples(tmp_path, caplog):
 
 
 @pytest.mark.parametrize(
+    ("settings", "sizes"), [({"mode": "cohort"}, None), (ROUNDS, SIZES)], ids=["default", "fedavg"]
+)
+def test_rounds_say_if_they_ignore_the_sizes(tmp_path, caplog, settings, sizes):
+    with caplog.at_level(logging.INFO):
+        run = simulate(tmp_path, versions=1, **settings)
+    assert run.model["mean"][0] == pytest.approx(np.average(MEANS, weights=sizes) / 2)
+    assert ("all clients count equally" in caplog.text) == (sizes is None)
+
+
+@pytest.mark.parametrize(
     ("settings", "advice"),
     [
         ({"strategy": "paced"}, "paced does not make up for this"),
