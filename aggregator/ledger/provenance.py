@@ -7,6 +7,8 @@
 
 Releases 0.1.0 and 0.2.0 stored only the files of strategies, selections and triggers. For their
 runs, the first stage follows from these files and from ``environment.json``.
+
+The process that launches a run describes the data, because the aggregator does not read them.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@
 
 These methods only read the state. So a version still depends on nothing but the calls of
 ``accept`` and ``step``, which a resumed run and a replay repeat.
+
+The ledger's model is always the evaluated one. If clients train from other weights, these travel as
+the group ``sent_model``. The list of methods is closed: a user must opt into a new hook.
 """
 
 from __future__ import annotations

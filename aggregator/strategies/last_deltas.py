@@ -3,6 +3,9 @@
 cache/<entry>/…       the client's last update, with its ``Note`` and two samples
 buffer/new/<entry>/…  the mean of the client's updates in the open buffer
 server/gone/<entry>   a site that has left the run, until the next version forgets it
+
+The ledger keeps the deltas in its cache files, and records when a site has left. Time is measured
+in versions. So a replay gives the same bytes, whoever has joined or left.
 """
 
 from __future__ import annotations

@@ -28,9 +28,9 @@ class TrainingTable(PlanTable):
     #: run's model; otherwise tensorflow. torch: trains a TorchTask. Default: torch for a
     #: TorchTask, otherwise tensorflow.
     engine: Literal[EngineName, "auto"] | None = None
-    #: jax, auto: the largest number of clients that train together in one step. Default: up to 8
-    #: under the virtual clock if the model is small and all clients have equally many examples;
-    #: otherwise 1. On CPUs, clients always train alone if their model has convolutions.
+    #: jax, auto: the largest number of clients that train together in one step. Default: under the
+    #: virtual clock, up to 8 on a CPU and 256 on a GPU, if the model is small and all clients have
+    #: equally many examples; otherwise 1. On CPUs, a model with convolutions always trains alone.
     lanes: Annotated[
         Annotated[int, Field(ge=1, le=4096)] | None,
         OnlyWith("engine", (*ENGINES_WITH_LANES, "auto")),

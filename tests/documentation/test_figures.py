@@ -44,6 +44,12 @@ def claims(readme: str) -> dict[str, list[float]]:
 @READMES
 def test_the_table_has_the_figures_of_the_benchmarks(readme: str) -> None:
     fedbuff = "FedBuff, K = 10"
+    against_rounds = [measured("fedbuff", clients, fedbuff) for clients in ("10", "200")]
+    against_over_selection = [
+        round(factor / measured("fedbuff", clients, "sync FedAvg, 1.3 over-selection"), 1)
+        for clients, factor in zip(("10", "200"), against_rounds, strict=True)
+    ]
+    mlp, cnn, *_ = (row[-1] for row in rows("benchmarks/trainer/README.md") if row[0] == "trainer")
     at_45_mb = {row[0]: row[2] for row in rows("benchmarks/deployment/README.md")}
     programs = ("Fluffle on RabbitMQ", "NVFlare 2.9.0", "Flower, gRPC server 1.42.0")
     steady = {row[0]: row[1] for row in reversed(rows("benchmarks/links/README.md"))}
@@ -51,8 +57,8 @@ def test_the_table_has_the_figures_of_the_benchmarks(readme: str) -> None:
     assert claims(readme) == {
         "links": [numbers(steady[program])[0] for program in on_links],
         "deployment": [numbers(at_45_mb[program])[0] for program in programs],
-        "fedbuff": [measured("fedbuff", "10", fedbuff), measured("fedbuff", "200", fedbuff)],
-        "trainer": [measured("trainer", "trainer")],
+        "fedbuff": against_rounds + against_over_selection,
+        "trainer": numbers(cnn) + numbers(mlp),
         "simulation": [measured("simulation", "10,000", "1,000")],
     }
 

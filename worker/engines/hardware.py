@@ -132,14 +132,14 @@ def _found(engine: Engine) -> str:
 
 def _why_no_card() -> str:
     if amd_library() is not None:
-        cause = cards().error or "no card is visible"
-        return f"this build of PyTorch cannot use an AMD card ({cause}). Check ROCm with rocminfo."
+        cause = cards().error or "no GPU is visible"
+        return f"this build of PyTorch cannot use an AMD GPU ({cause}). Check ROCm with rocminfo."
     if error := cards().error:
         return f"NVIDIA's driver does not work ({error}). Check the driver with nvidia-smi."
     if VISIBLE in os.environ:
-        return f"no card is visible with {VISIBLE}={os.environ[VISIBLE]!r}. Check this variable."
+        return f"no GPU is visible with {VISIBLE}={os.environ[VISIBLE]!r}. Check this variable."
     return (
-        "no NVIDIA card was found. Install NVIDIA's driver, and for containers also the NVIDIA "
+        "no NVIDIA GPU was found. Install NVIDIA's driver, and for containers also the NVIDIA "
         "Container Toolkit."
     )
 

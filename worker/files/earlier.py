@@ -1,4 +1,7 @@
-"""The arguments with which today's readers read a file as an earlier release read it."""
+"""The arguments with which today's readers read a file as an earlier release read it.
+
+If a release changes how a reader reads a file, the old reading must stay here, for old runs.
+"""
 
 from __future__ import annotations
 

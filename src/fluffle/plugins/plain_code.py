@@ -1,5 +1,7 @@
 """Python code without what cannot change its effect: comments, empty lines, the kind of line ends,
 and a byte-order mark.
+
+Runs compare code in this form. Studies and policies compare its exact bytes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Virtual time: a clock, scheduled events, and the log of events."""
+"""Virtual time: a clock, scheduled events, and the log of events.
+
+Each scheduled event names the *subject* from which it is scheduled again after a checkpoint.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """The jobs of a simulation. A job is a value with all its inputs, so it can be sent to any slot,
 and gives the same result in each.
+
+A slot may be another process, so all that a ``Train`` step contains must be picklable.
 """
 
 from __future__ import annotations

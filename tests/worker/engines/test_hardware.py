@@ -153,7 +153,7 @@ def test_a_card_that_is_not_used_is_named_with_the_remedy(driver: dict[str, str]
 @pytest.mark.parametrize(
     ("variables", "cause"),
     [
-        ({"DRIVER_ERROR": "100"}, "no NVIDIA card was found"),
+        ({"DRIVER_ERROR": "100"}, "no NVIDIA GPU was found"),
         ({"DRIVER_ERROR": "803"}, "NVIDIA's driver does not work (CUDA error 803)"),
         ({"DRIVER_ERROR": "100", "CUDA_VISIBLE_DEVICES": ""}, "with CUDA_VISIBLE_DEVICES=''"),
         ({"FLUFFLE_REQUIRE_GPU": "maybe"}, "FLUFFLE_REQUIRE_GPU=maybe must be 1 or 0"),

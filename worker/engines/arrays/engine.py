@@ -1,4 +1,7 @@
-"""The engine of an ``ArrayTask`` as the registry knows it."""
+"""The engine of an ``ArrayTask`` as the registry knows it.
+
+In plans, it has the default engine's name: each worker decides by its task.
+"""
 
 from __future__ import annotations
 

@@ -19,22 +19,22 @@ _MAX_CAUSES = 20
 #: apart. The first that fits is used.
 _REMEDIES = {
     r"(CUDA|HIP|MPS backend)( error:)? out of memory": (
-        "The card's memory is too small. Set a small training.micro_batch_size, use --slots 1, or "
+        "The GPU's memory is too small. Set a small training.micro_batch_size, use --slots 1, or "
         "set mixed_precision."
     ),
-    r"to numpy": "NumPy and scikit-learn cannot read a card's tensors: give them tensor.cpu().",
+    r"to numpy": "NumPy and scikit-learn cannot read a GPU's tensors: give them tensor.cpu().",
     r"device type for generator": (
-        "A generator of the CPU cannot draw on a card: remove the argument generator."
+        "A generator of the CPU cannot draw on a GPU: remove the argument generator."
     ),
     r"unsafe to autocast": (
-        "On a card, return logits and use nn.BCEWithLogitsLoss(), or remove mixed_precision."
+        "On a GPU, return logits and use nn.BCEWithLogitsLoss(), or remove mixed_precision."
     ),
     r"support float64": "Apple's MPS lacks float64: use float32, as in tensor.float().",
     r"not currently implemented for the MPS": (
         "With PYTORCH_ENABLE_MPS_FALLBACK=1, PyTorch computes this operation on the CPU."
     ),
     r"same device|(?i:\b(cuda|mps).*\bcpu\b|\bcpu\b.*\b(cuda|mps))|weight type \(|on MPS device": (
-        "The task's functions get tensors on the card. Move your own tensors and modules there, as "
+        "The task's functions get tensors on the GPU. Move your own tensors and modules there, as "
         "in mean.to(x.device) or torch.rand_like(x). In a model, use register_buffer."
     ),
 }
