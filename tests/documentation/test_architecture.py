@@ -11,7 +11,7 @@ TOP = ("aggregator", "broker", "schemas", "worker", "src/fluffle")
 
 
 def test_the_tree_has_every_package_and_no_other() -> None:
-    tree = PAGE.split("```")[1].strip()
+    tree = PAGE.partition("## Packages")[2].split("```")[1].strip()
     shown = set()
     for block in re.split(r"\n(?=\S)", tree):
         top, *inside = re.findall(r"(\S+)/(?!\S)", block)
