@@ -79,6 +79,7 @@ nav:
   - RabbitMQ and sites:
       - Run on RabbitMQ: rabbitmq.md
       - Sites: sites.md
+      - From a simulation to sites: simulation-to-sites.md
       - Studies: studies.md
       - Results at sites: site-results.md
       - Security: security.md

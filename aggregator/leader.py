@@ -81,7 +81,13 @@ from fluffle.schemas.run_status import SITE_REPORTED_S, TRAINED_ON
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
 from fluffle.schemas.studies import RATIONED
 from fluffle.schemas.tensors import spec
-from fluffle.schemas.verdicts import answered_header, verdict_headers
+from fluffle.schemas.verdicts import (
+    LOST_VERSION,
+    RESUMED_FROM,
+    answered_header,
+    loss_text,
+    verdict_headers,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -134,6 +140,7 @@ class Leader:
         self._task = task_headers(coordinator.run.run_id, self._experiment, run.code)
         self._said_yardstick = ""
         self._said_lack = False
+        self._resumed_from = coordinator.version
         self._intake = Intake(port, self._experiment, resumes=ledger.durable)
         #: How many updates may wait for the ledger.
         self._hold_at_most = 0
@@ -325,8 +332,16 @@ class Leader:
                 record_device(self._ledger.folder, device)
             self.presence.hear(event, device, transfer.Progress.of(envelope.headers))
             self._hear_of_work(event, envelope.user_id)
+            self._hear_of_loss(event.worker, envelope)
             if self._task and event.worker in self._experiment.residents:
                 warn_if_unchecked(event, envelope.headers)
+
+    def _hear_of_loss(self, site: str, event: Envelope) -> None:
+        lost = event.headers.get(LOST_VERSION)
+        is_site = site in self._experiment.residents and self._may_speak_for(site, event.user_id)
+        if is_site and isinstance(lost, int) and lost > self._resumed_from:
+            said = f"{site} reports that {loss_text(self._resumed_from, lost)}"
+            _log.warning(said, extra={"kind": "lost versions", "every_s": _SAID_EVERY_S})
 
     def _hear_of_work(self, event: Event, sender: str | None) -> None:
         client = event.client if event.kind == "training" else event.worker
@@ -341,6 +356,8 @@ class Leader:
             return
         seconds = {"training": SITE_REPORTED_S, "joined": QUIET_S}.get(event.kind, -math.inf)
         self.coordinator.on_work(client, self._clock() + seconds)
+        if event.kind == "joined":
+            self.coordinator.on_joined(client)
         if event.kind == "unable":  # a site with a privacy budget reports no failure
             self._execute(self.coordinator.on_refusal(client, event.reason or ""), None)
 
@@ -506,7 +523,10 @@ class Leader:
         headers = dict(self._task)
         if self._experiment.residents:
             headers[TAKES_SITE_METRICS] = 1
-            if (limit := self._experiment.max_staleness) is not None:
+            if self.coordinator.run.epoch > 1:
+                headers[RESUMED_FROM] = self._resumed_from
+            limit = 0 if self._experiment.has_site_rounds else self._experiment.max_staleness
+            if limit is not None:
                 headers[MAX_STALENESS] = limit
         return Envelope.of(model, headers)
 
@@ -540,6 +560,11 @@ class Leader:
             self._intake.fit(envelope)
             hold_s = self._experiment.aggregation.hold_s
             self.coordinator.hold_for(self._intake.patience(hold_s))
+        if self.coordinator.phase == "running" and (awaited := self.coordinator.awaited_sites):
+            _log.info(
+                f"the first round waits for {', '.join(awaited)} to join. A run with "
+                "aggregation.deadline_s begins without missing sites"
+            )
         if model.final and self._experiment.evaluation.every_updates:
             _log.info(f"version {model.version} is the last version; waiting for its evaluation")
         self._port.publish_model(envelope)

@@ -369,13 +369,20 @@ class AggregatorService:
         newest: the broker's newest model. Raises: UserError if the ledger does not have this
         model's version.
         """
-        if newest is None or newest.model() is None:
+        latest = self._ledger.latest_version()
+        if newest is None and self.experiment.residents and latest >= 0:
+            _log.warning(
+                f"The broker has no model, so it cannot confirm that version {latest} is the run's "
+                "newest. If sites have had newer versions, these are lost, and the sites report it."
+            )
+            # The sites may know a higher epoch than a restored ledger, and would ignore its models.
+            self._ledger.lead(newer_than=int(time.time() * 1000))
+        elif newest is None or newest.model() is None:
             self._ledger.lead()
         elif newest.headers.get("run_id") != run_id:
             self._ledger.lead(newer_than=int(newest.headers.get("run_started", 0)))
         else:
             _, epoch, version, _ = order(newest.headers)
-            latest = self._ledger.latest_version()
             if version > max(0, latest):  # version 0 is requested before it is made
                 raise UserError(
                     f"The broker has version {version} of run {run_id}, but the ledger in "

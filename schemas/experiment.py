@@ -20,6 +20,7 @@ from pydantic import (
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
 from fluffle.schemas.consistency import check_consistent
+from fluffle.schemas.consistency.submodels import ROBUST
 from fluffle.schemas.criterion import Criterion
 from fluffle.schemas.stored import of_earlier
 from fluffle.schemas.table import (
@@ -231,6 +232,19 @@ class Experiment(Table):
         return self.participation.residents or ()
 
     @property
+    def has_site_rounds(self) -> bool:
+        """Whether the sites train in synchronous rounds."""
+        return bool(self.residents) and self.participation.mode == "cohort"
+
+    @property
+    def has_fixed_sites(self) -> bool:
+        """Whether a formula of the run has the number of sites, so that none may join or leave."""
+        table = self.aggregation
+        uses_quorum = self.privacy or self.secure_aggregation or table.strategy in ROBUST
+        quorum_follows = self.has_site_rounds and table.quorum is None
+        return table.of_everybody or bool(uses_quorum and quorum_follows)
+
+    @property
     def everybody(self) -> int:
         """The largest possible number of clients: simulated ones and sites together."""
         return self.task.clients + len(self.residents)
@@ -255,7 +269,7 @@ class Experiment(Table):
         if self.aggregation.one_by_one:
             return 1
         if self.participation.mode == "cohort":
-            return self.sampled
+            return len(self.residents) or self.sampled
         if self.secure_aggregation is not None:
             # The scale of masked values depends on the quorum, and must not change as sites join.
             return min(3, self.in_flight)

@@ -35,6 +35,7 @@ from fluffle.schemas.tensors import Tensors
 #: The name of a client's state after a training. The name is empty before the client's first
 #: training.
 StateName = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
+_STATE_NAMES = r"^([0-9a-f]{16})?(,([0-9a-f]{16})?)*$"
 Payload = Annotated[Tensors, SkipValidation]
 #: A submodel as ``schemas.submodel.packed`` writes it. Earlier releases refuse messages with one.
 PackedSubmodel = Annotated[str, Field(max_length=MAX_CHARACTERS)]
@@ -113,7 +114,17 @@ class GlobalModel(Message):
     #: The counted updates of this version and all earlier ones.
     updates: Count = 0
     plan: Plan
+    #: With ``plan.keeps_with_server``: the ``StateName`` from which each of the plan's sites
+    #: continues, separated by commas. Sites of 0.4.0 refuse this field.
+    site_states: Annotated[str, Field(pattern=_STATE_NAMES, max_length=10_000)] | None = None
     tensors: Payload
+
+    def state_of(self, site: str) -> str | None:
+        """Returns the name of the state from which a site continues; None if the site decides."""
+        if self.site_states is None:
+            return None
+        sites = (self.plan.residents or "").split()
+        return dict(zip(sites, self.site_states.split(","), strict=False)).get(site)
 
     @property
     def message_id(self) -> str:

@@ -109,6 +109,11 @@ class Plan(Table):
         """
         return state_of(self.asks, None, None) or remembers(self.update or ())
 
+    @property
+    def sends_variates(self) -> bool:
+        """Whether updates have the change of SCAFFOLD's control variate, as ``control/…``."""
+        return self.asks in ("control-variate-I", "control-variate-II")
+
     @classmethod
     def of(
         cls,

@@ -43,9 +43,16 @@ _FileName = Annotated[
 State = Literal["waiting", "approved", "rejected", "withdrawn"]
 #: How the reason begins with which a site of any release declines a run after a withdrawal.
 WITHDRAWN = "the site has withdrawn "
+REJECTED = "the site has rejected "
 #: A header of an update: an approval or a privacy budget limits how many more its site may send.
 RATIONED = "rationed"
 PACKAGE_LIST = TypeAdapter(tuple[str, ...])
+#: The keys of [aggregation] behind ``Plan.asks``. Approvals have always covered FedNova's number.
+_STRATEGY_KEYS = {
+    "control-variate-I": {"strategy": "scaffold", "control_option": "I"},
+    "control-variate-II": {"strategy": "scaffold"},
+    "feddyn": {"strategy": "feddyn"},
+}
 
 
 class Study(Strict):
@@ -178,6 +185,7 @@ def site_settings(plan: Plan) -> dict[str, str]:
     tables = {"task", "partition", "training", "weights"}
     settings = plan.model_dump(include=tables, exclude_defaults=True)  # JSON would lose inf
     settings["task"].pop("name", None)
+    settings["aggregation"] = _STRATEGY_KEYS.get(plan.asks or "", {})
     if plan.update:
         settings["update"] = [step.model_dump() for step in plan.update]
     if plan.secure is not None:

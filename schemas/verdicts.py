@@ -16,6 +16,10 @@ from collections.abc import Collection, Mapping, Sequence
 COUNTED = "counted"
 #: Its value has a "1" or a "0" for each of the plan's sites, of which there are at most 500.
 ANSWERED = "answered"
+#: The version with which a restarted aggregator began. Newer ones of its predecessors are lost.
+RESUMED_FROM = "resumed_from"
+#: In a site's event ``joined``: the newest of these lost versions that the site has received.
+LOST_VERSION = "lost_version"
 #: The headers have room for about this many entries.
 MAX_VERDICTS = 200
 _NAMES = [f"verdicts.{number}" for number in range(10)]
@@ -39,6 +43,15 @@ def answered_in(sites: Sequence[str], headers: Mapping[str, int | str]) -> set[s
     """Returns the sites that ``answered_header`` has named."""
     marks = str(headers.get(ANSWERED, ""))
     return {site for site, mark in zip(sites, marks, strict=False) if mark == "1"}
+
+
+def loss_text(resumed_from: int, newest: int) -> str:
+    """Returns what the logs of both sides say about lost versions."""
+    count = newest - resumed_from
+    return (
+        f"the run had reached version {newest}, but continues from an older copy with version "
+        f"{resumed_from}: {count} {'version is' if count == 1 else 'versions are'} lost"
+    )
 
 
 def verdicts_in(run_id: str, headers: Mapping[str, int | str]) -> dict[str, str]:

@@ -48,8 +48,8 @@ empty model again as the next attempt.
 Sites have no turns. A site sends one update for each (version, attempt) that it receives. The
 update's id contains both numbers, so the aggregator recognises a repeated update. Like all other
 updates, updates of sites count towards the quorum, and towards min_updates at the deadline. A site
-counts at most once for each version, so no site can fill a buffer alone. Sites manage their own
-state.
+counts at most once for each version, so no site can fill a buffer alone. If a site's state
+must match its counted updates, the model names it.
 
 With ``[secure_aggregation]``, a buffer is closed before its version is made. The ledger stores the
 list of the buffer's updates. Then the leader asks the helper for the sum of the masks, and repeats
@@ -147,7 +147,7 @@ from fluffle.schemas.codec import one_line
 from fluffle.schemas.consistency.decisions import UPDATES
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.site_metrics import EVALUATOR, is_mean, site_of, yardstick_of
-from fluffle.schemas.studies import WITHDRAWN
+from fluffle.schemas.studies import REJECTED, WITHDRAWN
 from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tensors import copied
 
@@ -213,6 +213,7 @@ class Coordinator:
             states,
             self._selector,
             checkpoint.sampling_key,
+            names_site_states=self._plan.keeps_with_server,
         )
         for site in set(checkpoint.failed_sites) & set(experiment.residents):
             self.turns.leave_site_out(site, until_it_answers=True)
@@ -299,8 +300,15 @@ class Coordinator:
         elif self.admission.residents.get(client) != self.version:  # else the report is outdated
             self.turns.site_trains(client, self.version, until)
 
+    def on_joined(self, site: str) -> None:
+        """Note that a site has accepted the run, so that rounds wait for it."""
+        if self.experiment.has_site_rounds:
+            self.turns.site_is_back(site)
+
     def on_refusal(self, site: str, reason: str) -> list[Effect]:
         """Handle a site's reason for not training. A site that has withdrawn is forgotten."""
+        if reason.startswith((REJECTED, WITHDRAWN)):
+            self.turns.not_joined.discard(site)
         if not reason.startswith(WITHDRAWN) or site not in self.admission.residents:
             return []
         self.buffer.forget(site)
@@ -370,6 +378,11 @@ class Coordinator:
         """The plan that workers receive."""
         return self._plan
 
+    @property
+    def awaited_sites(self) -> list[str]:
+        """The sites that have not joined yet, if the present round waits for them."""
+        return sorted(self.turns.not_joined) if self.version == 0 else []
+
     def plugins(self) -> tuple[Strategy, Trigger, Selection]:
         """Returns the objects of the run that a user may have written."""
         return self._strategy, self._trigger, self._selector.selection
@@ -427,6 +440,8 @@ class Coordinator:
             if verdict in OF_THEIR_TIME:
                 self.turns.site_is_back(update.client)
                 self.turns.site_stops(update.client)
+                if self.experiment.has_site_rounds:  # the site now begins the present round
+                    self.on_work(update.client, now + QUIET_S)
             yield from self._closed(update.update_id, now)
             return
         update = verdict.update
@@ -512,6 +527,8 @@ class Coordinator:
         repair the site.
         """
         self.turns.site_stops(answer.client)
+        if isinstance(answer, ClientUpdate):
+            self.turns.not_joined.discard(answer.client)
         if self.phase == "running" and (why := self.admission.stalemate()):
             yield from self._finish("failed", why, now)
             return
@@ -528,7 +545,7 @@ class Coordinator:
         if not (hopeless or self.turns.only_failed_are_missing()) or self._due_at() < math.inf:
             return
         by_deadline = aggregation.trigger == "deadline"
-        if by_deadline and self.buffer.size >= self._min_updates:
+        if self.awaited_sites or (by_deadline and self.buffer.size >= self._min_updates):
             return
         enough = self.buffer.size >= self.experiment.min_updates_without_failed
         may_close = not (
@@ -660,7 +677,7 @@ class Coordinator:
     def _deadline_steps(self) -> bool:
         """Whether the deadline would make a version of the present buffer."""
         steps = self.experiment.aggregation.on_deadline == "step" and not self._strategy_decides
-        return steps and self.buffer.size >= self._min_updates
+        return steps and self.buffer.size >= self._min_updates and not self.awaited_sites
 
     def _is_due(self) -> bool:
         if self._strategy_decides:
@@ -726,6 +743,8 @@ class Coordinator:
         return self._model(tensors, final)
 
     def _model(self, tensors: Tensors, final: bool = False) -> Publish:
+        sites = self.experiment.residents if self._plan.keeps_with_server else ()
+        states = [self.turns.state_of(site) or "" for site in sites]
         return Publish(
             GlobalModel(
                 run=self.run,
@@ -734,6 +753,7 @@ class Coordinator:
                 final=final,
                 updates=self._updates_told,
                 plan=self._plan,
+                site_states=",".join(states) if states else None,
                 tensors=tensors,
             )
         )

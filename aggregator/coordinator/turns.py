@@ -19,6 +19,9 @@ unless the coordinator admits it again. A site that has failed is left out too, 
 waits for it. If a site fails before it has sent any update, its service usually ends. So such a
 site stays left out until it sends an update.
 
+A cohort of sites has all sites, and no turns. Without ``deadline_s``, its first round waits for
+each site that has neither joined nor rejected the study, because people start and approve sites.
+
 In concurrent mode, a strategy or ``once_per_version`` may let a client *wait*: it gets no turn
 until the next version.
 
@@ -65,11 +68,12 @@ class Turns:
         states: Mapping[str, str] | None = None,
         selector: Selector | None = None,
         sampling_key: bytes | None = None,
+        names_site_states: bool = False,
     ) -> None:
         """contributed: the clients in the open buffer. states: each client's state after its
         last counted update, if clients keep state. selector: chooses the clients. Default: the
         experiment's selector, with all clients available. sampling_key: the secret for sampling
-        cohorts, if the run has one.
+        cohorts, if the run has one. names_site_states: False if sites manage their own states.
         """
         #: The number of the next turn.
         self.next = self.first = max(next_turn, INITIALISE + 1)
@@ -92,6 +96,7 @@ class Turns:
         #: Empty in concurrent mode.
         self._cohort = dict.fromkeys(contributed, True)
         self._states = None if states is None else dict(states)
+        self._names_site_states = names_site_states
         self._selector = selector or Selector(experiment)
         self._in_buffer = set(contributed)
         self._sampling_key = sampling_key
@@ -111,6 +116,9 @@ class Turns:
         self._trains_until: dict[str, float] = {}
         #: For each site: the newest version at the time when its present training began.
         self._site_began: dict[str, int] = {}
+        waits_for_sites = experiment.has_site_rounds and experiment.awaits_trainings
+        #: The sites for which the first round waits, although they are not at work.
+        self.not_joined = set(experiment.residents if waits_for_sites else ()) - self._in_buffer
         #: Whether the clients in the buffer get no further turn until the next version.
         self.resting = False
 
@@ -156,6 +164,8 @@ class Turns:
         client that was chosen in concurrent mode.
         """
         self._waits = False
+        if self._experiment.has_site_rounds:
+            return []
         if self._cohort_mode:
             return self._issue_cohort(version, now)
         return self._fill(version, now, must_wait)
@@ -166,6 +176,8 @@ class Turns:
         """
         if not self._cohort_mode:
             return True
+        if self._experiment.has_site_rounds:
+            return update.base_version == version and update.client not in self._in_buffer
         return update.base_version == version and self._cohort.get(update.client) is False
 
     def settled(self, version: int) -> bool:
@@ -176,18 +188,18 @@ class Turns:
 
     def state_of(self, client: str) -> str | None:
         """Returns the name of the state from which the client's next turn continues. Returns None
-        if clients keep no state.
+        if clients keep no state, and for a site that manages its own.
         """
-        return None if self._states is None else self._states.get(client, "")
+        if self._states is None or not (client.isdecimal() or self._names_site_states):
+            return None
+        return self._states.get(client, "")
 
     def superseded(self, update: ClientUpdate) -> bool:
         """Returns whether this update started from an old state of its client. This is the case if
-        another update of the client was counted after this training began. The result is always
-        False for sites, which manage their own state.
+        another update of the client was counted after this training began.
         """
-        if self._states is None or not update.client.isdecimal():
-            return False
-        return update.after != self.state_of(update.client)
+        named = self.state_of(update.client)
+        return named is not None and update.after != named
 
     def too_soon(self, update: ClientUpdate, version: int) -> bool:
         """Returns whether the selection forbids this update in the next version. For example, a
@@ -210,7 +222,7 @@ class Turns:
         self.site_is_back(update.client)
         if self._cohort_mode:
             self._cohort[update.client] = True
-        if self._states is not None and update.client.isdecimal():
+        if self._states is not None:
             name = state_name(update.after or "", update.turn, update.base_version)
             self._states[update.client] = name
 
@@ -252,8 +264,9 @@ class Turns:
         self._sites_left_out[site] = until_it_answers
 
     def site_is_back(self, site: str) -> None:
-        """Wait for this site again, because it has sent a valid update."""
+        """Wait for this site again, because it takes part."""
         self._sites_left_out.pop(site, None)
+        self.not_joined.discard(site)
 
     def admit_again(self, clients: Iterable[str]) -> None:
         """Allow further turns for these clients, if they are left out."""
@@ -291,7 +304,7 @@ class Turns:
 
     def site_trains(self, site: str, version: int, until: float) -> None:
         """Note that a site is at work until this time. version: the newest one."""
-        self._trains_until[site] = until
+        self._trains_until[site] = max(until, self._trains_until.get(site, until))
         self._site_began.setdefault(site, version)
 
     def site_stops(self, site: str) -> None:

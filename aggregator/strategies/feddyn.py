@@ -82,22 +82,19 @@ class FedDynParameters(Parameters):
     earlier training.
     """
 
+    of_everybody: ClassVar[bool] = True
+
     strategy: Literal["feddyn"] = "feddyn"
     #: The strength of the clients' regularisation (alpha).
     alpha: Positive = 0.1
 
     def check(self, experiment: Experiment) -> None:
-        """Raises: ValueError if the experiment has sites or a proximal term."""
-        if experiment.residents:
-            raise ValueError(
-                "feddyn needs clients that keep a state between turns. Sites "
-                "(participation.residents) have no turns. Choose another strategy."
-            )
+        """Raises: NoEffect if the experiment has a proximal term."""
         if experiment.training.proximal_mu:
             raise NoEffect(
                 "training.proximal_mu", "with feddyn, which adds its own term to the clients' loss"
             )
 
     def make(self, experiment: Experiment) -> FedDyn:
-        """Make FedDyn for the experiment's pooled clients."""
-        return FedDyn(self.alpha, experiment.task.clients)
+        """Make FedDyn for the experiment's clients."""
+        return FedDyn(self.alpha, experiment.everybody)

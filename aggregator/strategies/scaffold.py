@@ -98,6 +98,8 @@ class ScaffoldParameters(Parameters):
     together.
     """
 
+    of_everybody: ClassVar[bool] = True
+
     strategy: Literal["scaffold"] = "scaffold"
     #: The server's learning rate (eta).
     server_learning_rate: Positive = 1.0
@@ -107,14 +109,7 @@ class ScaffoldParameters(Parameters):
     control_option: Literal["I", "II"] = "II"
 
     def check(self, experiment: Experiment) -> None:
-        """Raises: ValueError if the experiment has sites, or if clients do not train with plain
-        SGD.
-        """
-        if experiment.residents:
-            raise ValueError(
-                "scaffold needs clients that keep a state between turns. Sites "
-                "(participation.residents) have no turns. Choose another strategy."
-            )
+        """Raises: ValueError if clients do not train with plain SGD."""
         training = experiment.training
         plain = training.optimizer.lower() == "sgd"
         if not plain or training.momentum:
@@ -129,4 +124,4 @@ class ScaffoldParameters(Parameters):
 
     def make(self, experiment: Experiment) -> Scaffold:
         """Make SCAFFOLD for the experiment's clients."""
-        return Scaffold(self.server_learning_rate, experiment.task.clients, self.control_option)
+        return Scaffold(self.server_learning_rate, experiment.everybody, self.control_option)

@@ -15,11 +15,12 @@ from fluffle.schemas.consistency.algorithms import check_algorithm, check_fedrep
 from fluffle.schemas.consistency.decisions import check_decisions, check_names
 from fluffle.schemas.consistency.privacy import check_privacy
 from fluffle.schemas.consistency.secure import check_secure
+from fluffle.schemas.consistency.sites import check_sites
 from fluffle.schemas.consistency.submodels import check_lora_ranks
 from fluffle.schemas.table import NoEffect, Table, check_idle_keys
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.schemas.tables.steps import MAX_STEPS, remembers
+from fluffle.schemas.tables.steps import MAX_STEPS
 from fluffle.schemas.tables.training import ENGINES_WITH_LANES
 
 if TYPE_CHECKING:
@@ -116,11 +117,6 @@ def _check_residents(experiment: Experiment) -> None:
             )
     if len(set(residents)) < len(residents):
         raise ValueError("participation.residents names a client twice")
-    if residents and remembers(experiment.update or ()):
-        raise ValueError(
-            "sites (participation.residents) do not support error feedback: set error_feedback = "
-            "false in [[update]]"
-        )
     if not clients and not residents:
         raise ValueError(
             "task.clients = 0, but there are no sites either, so nobody would train: set "
@@ -128,13 +124,8 @@ def _check_residents(experiment: Experiment) -> None:
         )
     if experiment.keeps_weights:
         _check_personal(experiment)
-    if residents and experiment.participation.mode == "cohort":
-        raise ValueError(
-            "sites (participation.residents) cannot be selected for a cohort: set "
-            "participation.mode = 'concurrent'. For synchronous rounds of all sites, also set "
-            "aggregation.quorum to the number of sites, on_deadline = 'extend' and "
-            "max_staleness = 0"
-        )
+    if residents:
+        check_sites(experiment)
 
 
 def _check_personal(experiment: Experiment) -> None:
@@ -228,7 +219,7 @@ def _check_stragglers(experiment: Experiment) -> None:
 def _check_deterministic(experiment: Experiment) -> None:
     if not experiment.aggregation.deterministic:
         return
-    whole = experiment.quorum == experiment.concurrency
+    whole = experiment.quorum == experiment.in_flight
     if experiment.participation.mode != "cohort" or not whole:
         raise ValueError(
             "aggregation.deterministic needs participation.mode = 'cohort' and a quorum of the "

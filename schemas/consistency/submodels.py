@@ -9,7 +9,7 @@ from fluffle.schemas.tables.algorithms import OF_STRATEGY
 if TYPE_CHECKING:
     from fluffle.schemas.experiment import Experiment
 
-_ROBUST = ("median", "trimmed-mean", "krum", "multi-krum")
+ROBUST = ("median", "trimmed-mean", "krum", "multi-krum")
 
 
 def against_submodels(experiment: Experiment) -> str | None:
@@ -22,7 +22,7 @@ def against_submodels(experiment: Experiment) -> str | None:
         "[[update]], whose steps need updates of one size": experiment.update,
         "transfer.bits, which needs updates of one size": experiment.bits,
         f"{strategy}, whose clients correct every weight": strategy in OF_STRATEGY,
-        f"{strategy}, which would take the missing values for votes": strategy in _ROBUST,
+        f"{strategy}, which would take the missing values for votes": strategy in ROBUST,
     }
     return next((setting for setting, is_set in conflicts.items() if is_set), None)
 

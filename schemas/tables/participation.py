@@ -78,7 +78,7 @@ class ParticipationTable(Table):
     #: it is sent with the model. Default: none.
     residents: Annotated[
         Annotated[tuple[Resident, ...], Field(strict=False, max_length=500)] | None,
-        MayChange(unless=lambda experiment: experiment.aggregation.of_everybody),
+        MayChange(unless=lambda experiment: experiment.has_fixed_sites),
     ] = None
     #: Allow sites, workers and evaluators to use their own variants of the task's files, for
     #: example to read other formats. Default: false; they refuse a task with another hash than the

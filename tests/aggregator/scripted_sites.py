@@ -26,12 +26,13 @@ class SiteFederation(Federation):
         sites: Sequence[str],
         initial: Tensors | None = MODEL,
         identity: str = "none",
+        mode: str = "concurrent",
         **tables: Any,
     ) -> None:
         self._initial = initial
         tables["aggregation"] = {"keep_updates": False, **tables.get("aggregation", {})}
         tables["experiment"] = {"versions": 100, **tables.get("experiment", {})}
-        participation = {"residents": list(sites), "identity": identity}
+        participation = {"residents": list(sites), "identity": identity, "mode": mode}
         super().__init__(folder, task={"clients": 0}, participation=participation, **tables)
 
     def start(self) -> None:

@@ -112,7 +112,11 @@ def test_a_key_that_is_wrong_is_named_with_the_reason(toml: str, where: str, why
         ("[participation]\nresidents = ['a', 'b', 'a']", "names a client twice"),
         (
             "[participation]\nmode = 'cohort'\nresidents = ['a']",
-            "cannot be selected for a cohort",
+            "and nobody else: set task.clients = 0",
+        ),
+        (
+            "task.clients = 0\nparticipation = {mode='cohort', residents=['a'], sampling_rate=0.5}",
+            "and nobody else: remove participation.sampling_rate",
         ),
         (
             "[task]\nclients = 0\n[participation]\nresidents = ['a']\n[aggregation]\nquorum = 2",

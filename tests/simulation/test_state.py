@@ -33,7 +33,7 @@ NOT_SAVED = {
     "Cadence": "_ended",
     "Leader": """call_at outcome presence _ahead _ask_again_at _asked _clock _experiment
         _fetched_bytes _for_turns _hold_at_most _last
-        _observers _port _said_lack _said_yardstick _task _traces""",
+        _observers _port _resumed_from _said_lack _said_yardstick _task _traces""",
     "Intake": "_asked _deliveries _experiment _largest _normal _port _resumes _why",
     "Ledger": """durable epoch folder store _beside _cache _closed _db _entered _every_updates
         _has_rejected _older _on_locked _rejections _replica""",
@@ -41,7 +41,7 @@ NOT_SAVED = {
     "Coordinator": """experiment run _listens _min_updates _plan _secure _site_means _strategy
         _trigger _is_shortened""",
     "Buffer": "expected _in_client_order _masked _quorum _strategy _summing _together",
-    "Turns": """_site_began
+    "Turns": """_site_began _names_site_states not_joined
         _cohort_mode _concurrency _experiment _once _run _sampling_key _selector""",
     "Patience": "_most _said",
     # A selection observes the ledger's versions again.

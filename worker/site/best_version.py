@@ -11,7 +11,7 @@ from fluffle.schemas import GlobalModel, UserError
 from fluffle.schemas.best_version import BEST_TENSORS
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.kept_model import KeptModel
-from fluffle.worker.site.states import SiteStates
+from fluffle.worker.site.states import state_for
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.training.interface import Scope
 
@@ -44,7 +44,6 @@ def _store(site: SiteContext, last: GlobalModel, version: int, kept: KeptModel) 
         raise UserError("the aggregator could not send it. The organiser can export it")
     plan = site.task_choice.own_plan(last.plan)
     task = site.tasks.of(plan)
-    states = SiteStates(site.states, last.run.run_id, site.client)
-    state = states.load((last.version, last.attempt)) if plan.keeps_state else None
+    state = state_for(site.states, last, site.client)
     metrics, _ = site.trainers.of(plan).evaluate(weights, Scope(version, at_site=True, state=state))
     return kept.add_best(task, state, version, weights, metrics)

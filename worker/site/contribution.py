@@ -12,6 +12,9 @@ from fluffle.base.sizes import human_bytes
 from fluffle.schemas import ClientUpdate
 from fluffle.schemas.verdicts import COUNTED
 
+#: The site's own verdict on an update that a restored ledger does not have.
+LOST = "lost"
+
 
 @dataclass
 class Contribution:
@@ -30,6 +33,10 @@ class Contribution:
     open: set[str] = field(default_factory=set)
     #: How many updates have counted, and how many were rejected for each reason.
     verdicts: Counter[str] = field(default_factory=Counter)
+    #: For each counted update: the version that has brought its verdict.
+    counted_in: dict[str, int] = field(default_factory=dict)
+    #: The ids of lost updates, which may still count if the restored buffer has them.
+    lost: set[str] = field(default_factory=set)
     examples: int = 0
     train_s: float = 0.0
     bytes_up: int = 0
@@ -43,16 +50,33 @@ class Contribution:
         """Count an update that the site has sent."""
         self.updates += 1
         self.open.add(update.update_id)
+        self.lost.discard(update.update_id)
         self.bytes_up += size
         self.examples += update.examples
         self.train_s += update.train_s
 
-    def hear(self, verdicts: Mapping[str, str]) -> dict[str, str]:
-        """Count the aggregator's verdicts. Returns those that are news about this site."""
+    def hear(self, verdicts: Mapping[str, str], version: int) -> dict[str, str]:
+        """Count the verdicts that came with a version. Returns the news about this site."""
+        found = verdicts.keys() & self.lost
+        self.lost -= found
+        self.open |= found
+        self.verdicts -= Counter({LOST: len(found)})
         news = {name: verdict for name, verdict in verdicts.items() if name in self.open}
         self.open -= news.keys()
         self.verdicts.update(news.values())
+        self.counted_in |= {name: version for name, one in news.items() if one == COUNTED}
         return news
+
+    def lose_after(self, version: int) -> list[str]:
+        """Take back the updates that are not known to be in this version. Returns their ids."""
+        counted = [name for name, told_in in self.counted_in.items() if told_in > version]
+        for name in counted:
+            del self.counted_in[name]
+        lost = [*counted, *sorted(self.open)]
+        self.open.clear()
+        self.lost.update(lost)
+        self.verdicts.update({COUNTED: -len(counted), LOST: len(lost)})
+        return lost
 
     def facts(self) -> dict[str, object]:
         """Returns what has become of the updates, for programs."""
@@ -62,10 +86,11 @@ class Contribution:
             "rejected": self._rejected(),
             "without_verdict": len(self.open),
             "withheld": self.withheld,
+            **({LOST: self.verdicts[LOST]} if self.verdicts[LOST] else {}),
         }
 
     def _rejected(self) -> dict[str, int]:
-        return {reason: count for reason, count in self.verdicts.items() if reason != COUNTED}
+        return {why: count for why, count in self.verdicts.items() if why not in (COUNTED, LOST)}
 
     def measured(self, metric: str, of_global: float, of_local: float) -> None:
         """Record the global and the local model's metric on held-out examples."""
@@ -81,11 +106,14 @@ class Contribution:
     def summary(self) -> str:
         """Returns the totals as one line."""
         counts = {f"rejected ({reason})": count for reason, count in self._rejected().items()}
-        counts["without a verdict"] = len(self.open)
+        counts["lost with their versions"] = self.verdicts[LOST]
+        counts["without a verdict"] = len(self.open) if self.verdicts else 0
         counts["more withheld by the policy"] = self.withheld
         counts["failed trainings"] = self.failures
         others = "".join(f", {count} {what}" for what, count in counts.items() if count)
         sent = f"{self.verdicts[COUNTED]} of {self.updates} updates counted{others}"
+        if self.open and not self.verdicts:  # aggregators of 0.3.0 send none
+            sent = f"{self.updates} updates sent (the aggregator has not said which count){others}"
         trained = f"trained on {self.examples:,} examples in {self.train_s:.1f} s"
         size = f"{human_bytes(self.bytes_up)} sent, {human_bytes(self.bytes_down)} received"
         line = f"contributed to run {self.run_id}: {sent}; {trained}; {size}"

@@ -378,10 +378,10 @@ class Gate:
         """Whether ``record`` writes anything."""
         return self._audit is not None
 
-    def recorded(self, what: str) -> Iterator[dict[str, Any]]:
-        """Yields the audit log's lines of this kind, the oldest first. Raises: UserError."""
+    def recorded(self, *kinds: str) -> Iterator[dict[str, Any]]:
+        """Yields the audit log's lines of these kinds, the oldest first. Raises: UserError."""
         entries = self._audit.entries() if self._audit is not None else ()
-        return (entry for entry in entries if entry.get("what") == what)
+        return (entry for entry in entries if entry.get("what") in kinds)
 
     def record(self, what: str, **about: object) -> None:
         """Write a line to the audit log, if the site has one. Raises: UserError."""
@@ -641,4 +641,8 @@ def _about(envelope: Envelope) -> dict[str, object]:
     shown: dict[str, object] = {name: headers[name] for name in names if name in headers}
     if isinstance(message, Evaluation | ClientUpdate):
         shown["content"] = {"metrics": message.metrics, "examples": message.examples}
+    if isinstance(message, GlobalModel):
+        shown["leader"] = [message.run.run_started, message.run.epoch]
+    if isinstance(message, ClientUpdate) and "control/0" in message.tensors:
+        shown["control_variate"] = True
     return {"type": message.type, "message_id": message.message_id, **about, **shown}

@@ -30,7 +30,7 @@ INPUTS = {
     name: decided
     for decided, names in {
         Decided.BY_APPROVAL: """
-            plan.task plan.partition plan.training plan.weights plan.update
+            plan.task plan.partition plan.training plan.weights plan.update plan.asks
             secure.helper_key secure.min_clients secure.max_weight secure.signed
             header.experiment header.task_sha256 header.study_sha256 header.promise
             proposal.study proposal.trainings proposal.seed statistics-request.task
@@ -42,8 +42,8 @@ INPUTS = {
             global-model.tensors global-model.version global-model.attempt global-model.final
             global-model.run header.run_id header.run_started header.epoch header.version
             header.attempt header.answered header.takes_site_metrics
-            header.best_follows header.best_version
-            plan.sends plan.asks plan.extras plan.bits secure.max_value secure.scale
+            header.best_follows header.best_version global-model.site_states header.resumed_from
+            plan.sends plan.extras plan.bits secure.max_value secure.scale
         """,
         Decided.NO_EFFECT: """
             plan.residents plan.identity global-model.updates header.max_staleness header.verdicts

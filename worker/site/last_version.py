@@ -22,7 +22,7 @@ from fluffle.worker.site.held_out import measure
 from fluffle.worker.site.kept_model import KeptModel
 from fluffle.worker.site.participation import Participation
 from fluffle.worker.site.policy import Alone
-from fluffle.worker.site.states import SiteStates
+from fluffle.worker.site.states import state_for
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.training.alone import plan_alone, train_alone
 from fluffle.worker.training.interface import Job, Scope
@@ -56,8 +56,7 @@ def keep_last_version(
             return
         plan = site.task_choice.own_plan(plan)
         task = site.tasks.of(plan)
-        states = SiteStates(site.states, model.run.run_id, site.client)
-        state = states.load((model.version, model.attempt)) if plan.keeps_state else None
+        state = state_for(site.states, model, site.client)
         scope = Scope(model.version, at_site=True, state=state)
         measured = measure(site.trainers.of(plan), model.tensors, scope, site.gate.policy)
         measured = measured._replace(overlap=site.overlap.finding)

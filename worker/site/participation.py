@@ -21,11 +21,12 @@ from fluffle.schemas import (
 from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
 from fluffle.schemas.reasons import REASONS
 from fluffle.schemas.rounded_model import as_received
-from fluffle.schemas.verdicts import COUNTED, answered_in, verdicts_in
+from fluffle.schemas.verdicts import COUNTED, RESUMED_FROM, answered_in, loss_text, verdicts_in
 from fluffle.worker.services.answers import failed_update
 from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
 from fluffle.worker.site.context import SiteContext
-from fluffle.worker.site.contribution import Contribution
+from fluffle.worker.site.contribution import LOST, Contribution
+from fluffle.worker.site.counted_states import CountedStates
 from fluffle.worker.site.held_out import HeldOut, to_share
 from fluffle.worker.site.training import Training, train
 from fluffle.worker.tasks.task import Task
@@ -48,6 +49,7 @@ def turn_for(client: str, model: GlobalModel) -> Assignment:
         client=client,
         turn=model.attempt + 1,
         version=model.version,
+        after=model.state_of(client),
     )
 
 
@@ -66,6 +68,13 @@ class Participation:
         self._behind = (-1, 0)
         #: How many of the received bytes the site's updates have reported.
         self._reported_bytes = 0
+        #: The turn of the last update, and the newest version at the time when it had left.
+        self._last_sent: tuple[Assignment, int] | None = None
+        #: The leader of the last model, and its version. The audit log has those of earlier starts.
+        self._leader: RunStamp | None = None
+        self._version = self._version_before_start()
+        #: The newest version that the present leader lacks; 0 if it lacks none.
+        self.lost_version = 0
 
     def needs_training(self, model: GlobalModel) -> bool:
         """Returns whether the site owes an answer to this model."""
@@ -74,7 +83,23 @@ class Participation:
         if self._has_answered(model):
             # A second update cannot count. It would use up budgets, and have new noise.
             self._behind = max(self._behind, (model.version, model.attempt))
-        return not model.asks_for_weights and (model.version, model.attempt) > self._behind
+        if model.asks_for_weights or self._would_be_superseded(model):
+            return False
+        return (model.version, model.attempt) > self._behind
+
+    def _would_be_superseded(self, model: GlobalModel) -> bool:
+        """Returns whether the site's last update is about to replace the state that this model
+        names. The site then waits for the version with this update, or for a further attempt.
+        """
+        if self._last_sent is None or model.site_states is None or model.attempt:
+            return False
+        turn, newest = self._last_sent
+        limit = self._gate.last_model and self._gate.last_model.headers.get(MAX_STALENESS)
+        is_too_stale = isinstance(limit, int) and model.version - turn.version > limit
+        may_count = turn.assignment_id in self.contribution.open and not is_too_stale
+        # One more version may have been made while the update waited in the queue.
+        is_from_before = model.run == turn.run and model.version <= newest + 1
+        return may_count and is_from_before and model.state_of(turn.client) == turn.after
 
     def contribute(self, model: GlobalModel, is_approved: Callable[[GlobalModel], bool]) -> bool:
         """Train, and send the answer. Returns False if the policy has withheld the update.
@@ -109,7 +134,11 @@ class Participation:
                 case Report(failure):
                     self._failed(turn, failure, task)
 
+        states = CountedStates(self._site.states, own, turn.client)
+        is_new_state = own.plan.keeps_with_server and not states.is_saved()
         drive(turn_of(turn), do)
+        if is_new_state and self.contribution.withheld > withheld:
+            states.drop()  # or the organiser could name it, and get what the policy has withheld
         return self.contribution.withheld == withheld
 
     def count_received(self) -> None:
@@ -129,6 +158,8 @@ class Participation:
         before = self._newest(turn.run)
         if size := self._submit(turn, training.update):
             self.contribution.add(training.update, size)
+            newest = self._newest(turn.run)
+            self._last_sent = turn, order(newest.headers)[2] if newest else turn.version
             passed = time.perf_counter() - started
             _log.info(f"{training}; {human_bytes(size)} sent, {passed:.1f} s in total")
             self._tell_if_stale(turn, before)
@@ -143,14 +174,18 @@ class Participation:
             self._site.shutdown.submit(Envelope.of(evaluation))
             self.contribution.bytes_up += self._gate.bytes_up - before
 
-    def hear_verdicts(self) -> None:
+    def hear_verdicts(self, model: GlobalModel) -> None:
         """Log what the newest model says about this site's updates."""
         newest = self._gate.last_model
         run_id = self.contribution.run_id
         if newest is None or newest.headers.get("run_id") != run_id:
             return
+        if model.run != self._leader:
+            self._leader = model.run
+            self._hear_of_loss(newest.headers.get(RESUMED_FROM))
+        self._version = model.version
         told = verdicts_in(run_id, newest.headers)
-        for update_id, verdict in self.contribution.hear(told).items():
+        for update_id, verdict in self.contribution.hear(told, model.version).items():
             self._gate.record("verdict", message_id=update_id, state=verdict)
             if verdict != COUNTED:
                 _log.warning(
@@ -158,6 +193,31 @@ class Participation:
                     f"{REASONS.get(verdict, 'a reason of a newer release')})",
                     extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
                 )
+
+    def _hear_of_loss(self, resumed_from: int | str | None) -> None:
+        self.lost_version = 0
+        if not isinstance(resumed_from, int) or resumed_from >= self._version:
+            return
+        self.lost_version = self._version
+        self._behind = (-1, 0)
+        why = loss_text(resumed_from, self._version)
+        _log.warning(why)
+        self._gate.record(LOST, run_id=self.contribution.run_id, version=resumed_from, why=why)
+        for update_id in self.contribution.lose_after(resumed_from):
+            self._gate.record("verdict", message_id=update_id, state=LOST)
+
+    def _version_before_start(self) -> int:
+        """Returns the last version that an earlier leader has sent, if no loss is logged since."""
+        newest = self._gate.last_model
+        if newest is None or RESUMED_FROM not in newest.headers:
+            return 0
+        version = 0
+        for entry in self._gate.recorded("received", LOST):
+            if entry.get("run_id") != self.contribution.run_id:
+                continue
+            if entry.get("leader") != list(order(newest.headers)[:2]):
+                version = entry.get("version", 0)
+        return version
 
     def _has_answered(self, model: GlobalModel) -> bool:
         """Returns whether the aggregator says that it holds this site's update of this version."""

@@ -324,6 +324,18 @@ class SitePolicy(Table):
                 )
         if plan.training.algorithm is not None and ":" in str(plan.training.algorithm):
             return "the policy does not allow a client algorithm from a file"
+        return self.objection_to_variates() if plan.sends_variates else ""
+
+    def objection_to_variates(self) -> str:
+        """Returns the reason why SCAFFOLD's control variates must not be sent, or ""."""
+        about = "SCAFFOLD sends a control variate, which is neither clipped nor gets noise"
+        if self.privacy is not None:
+            return f"{about}, and the policy has [privacy]"
+        needs_naming = self.steps != Steps() and "tensors" not in self.model_fields_set
+        if needs_naming or not self.tensors.allows("control/0"):
+            return (
+                f'{about}. To allow this, add "control/*" to may_leave of the policy\'s [tensors]'
+            )
         return ""
 
     def objection_to_tensors(self, names: Iterable[str]) -> str:

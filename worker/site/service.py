@@ -43,6 +43,8 @@ from fluffle.schemas.best_version import BEST_FOLLOWS, BEST_VERSION
 from fluffle.schemas.run_task import CHECKS_TASK
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
+from fluffle.schemas.tables.algorithms import state_of
+from fluffle.schemas.verdicts import LOST_VERSION
 from fluffle.worker.data.context import reading
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.answers import failed_update
@@ -52,11 +54,13 @@ from fluffle.worker.services.shutdown import Service
 from fluffle.worker.services.simulated import describes_devices
 from fluffle.worker.site.best_version import keep_best_version
 from fluffle.worker.site.context import SiteContext
+from fluffle.worker.site.counted_states import LOST_STATE
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.last_version import keep_last_version
 from fluffle.worker.site.overlap import Overlap
 from fluffle.worker.site.participation import CannotLoad, Participation, turn_for
 from fluffle.worker.site.reports import reporting
+from fluffle.worker.site.states import state_for
 from fluffle.worker.site.statistics_answer import answer_request
 from fluffle.worker.site.studies import Studies
 from fluffle.worker.site.study_desk import StudyDesk
@@ -138,6 +142,8 @@ class ResidentService(Service):
         self._part: Participation | None = None
         #: The run whose aggregator was told that this site has joined.
         self._joined: RunStamp | None = None
+        #: The sender of the last model.
+        self._leader: RunStamp | None = None
         self._refused = ""
         #: The last refusal of a task that was told, with the leader who was told and its phase.
         self._declined: tuple[RunStamp, bool, str] | None = None
@@ -189,7 +195,12 @@ class ResidentService(Service):
         self._awaits_best = None
         self._unanswered = None
         if self._part is not None:
-            self._part.hear_verdicts()
+            self._part.hear_verdicts(model)
+        if self._joined != model.run and (part := self._part_in(model)):
+            self._join(part, model)
+        if self._desk is not None and self._leader not in (None, model.run):
+            self._desk.repeat()
+        self._leader = model.run
         run_id = model.run.run_id
         if model.final:
             return self._on_final(model)
@@ -204,10 +215,12 @@ class ResidentService(Service):
         return False
 
     def _take_part(self, model: GlobalModel) -> None:
-        part = self._owes_answer(model)
-        if part is None:
-            return
         with reporting(self._gate, model.run, self._client) as has_weights:
+            has_weights.set()  # loading a study's libraries is work, too
+            part = self._owes_answer(model)
+            if part is None:
+                return
+            has_weights.clear()
             whole = self._site.with_weights(model)
             has_weights.set()
             if whole is None or whole.final or not whole.plan.admits(self._client):
@@ -225,13 +238,21 @@ class ResidentService(Service):
         if not self._accepts_task(model):
             return None
         if used_up := self._gate.used_up("trainings"):
-            self._unanswered = model
-            self._decline(model, used_up)
-            self._refuse(f"run {model.run.run_id}: {used_up}", waits=True)
+            self._sit_out(model, used_up)
+            return None
+        part = self._part_in(model) or self._begin(model)
+        # Error feedback can begin anew, but a strategy's state has its sum at the aggregator.
+        needs_state = state_of(model.plan.asks, None, None)
+        if needs_state and state_for(self._site.states, model, self._client) is None:
+            self._sit_out(model, LOST_STATE)
             return None
         self._declined = None
-        part = self._part_in(model) or self._begin(model)
         return part if part.needs_training(model) else None
+
+    def _sit_out(self, model: GlobalModel, why: str) -> None:
+        self._unanswered = model
+        self._decline(model, why)
+        self._refuse(f"run {model.run.run_id}: {why}", waits=True)
 
     def _contribute(self, part: Participation, model: GlobalModel) -> None:
         try:
@@ -260,10 +281,10 @@ class ResidentService(Service):
                 f"but this site connects as {user!r}. Write the user {self._client} into the "
                 "broker's URL."
             )
-        if model.plan.keeps_with_server:
+        if model.plan.keeps_with_server and model.state_of(self._client) is None:
             return (
                 f"run {run}: clients keep a state that depends on which updates the aggregator "
-                "has counted. Sites do not receive this information, so they cannot take part."
+                "has counted. This aggregator does not name the state: the organiser must upgrade."
             )
         objection = self._gate.objection_to(model)
         return f"run {run}: {objection}" if objection else ""
@@ -336,10 +357,16 @@ class ResidentService(Service):
                 f"run {model.run.run_id} describes simulated devices ([devices]). Sites have real "
                 "devices, so this site ignores the description."
             )
+        self._part.hear_verdicts(model)
+        self._join(self._part, model)
+        return self._part
+
+    def _join(self, part: Participation, model: GlobalModel) -> None:
+        """Tell this model's leader that the site takes part."""
         self._joined = model.run
         event = Event(run=model.run, kind="joined", worker=self._client, slots=1)
-        self._gate.emit(Envelope.of(event, {CHECKS_TASK: 1}))
-        return self._part
+        lost = {LOST_VERSION: part.lost_version} if part.lost_version else {}
+        self._gate.emit(Envelope.of(event, {CHECKS_TASK: 1, **lost}))
 
     def _on_final(self, model: GlobalModel) -> bool:
         """Returns True if the service should end."""

@@ -17,15 +17,28 @@ itself chooses the state with which it continues::
     if the run continues from an older version (a restored ledger), newer states are deleted.
 
 So a state depends only on the site's turns, and not on the number of its restarts.
+A state that must match the counted updates is in ``counted_states``.
 """
 
 from __future__ import annotations
 
-from fluffle.schemas import Tensors
+from fluffle.schemas import GlobalModel, Tensors
 from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.site.counted_states import CountedStates
 
 #: The version and the attempt.
 Attempt = tuple[int, int]
+
+
+def state_for(states: ClientStates, model: GlobalModel, site: str) -> Tensors | None:
+    """Returns the state with which a site trains or measures this model; None if the plan keeps
+    none, or if it is lost. Raises: UserError.
+    """
+    if model.plan.keeps_with_server:
+        return CountedStates(states, model, site).load()
+    if model.plan.keeps_state:
+        return SiteStates(states, model.run.run_id, site).load((model.version, model.attempt))
+    return None
 
 
 class SiteStates:

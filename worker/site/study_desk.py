@@ -50,6 +50,10 @@ class StudyDesk:
                 f"studies {self._studies.site_folder} {sha256[:SHORT]}"
             )
 
+    def repeat(self) -> None:
+        """Let ``catch_up`` tell all decisions again, because the broker may have lost them."""
+        self._stamp = None
+
     def catch_up(self) -> bool:
         """Pass on new decisions. The first call also repeats the earlier ones to the organiser, in
         case a letter was lost. Raises: UserError.

@@ -22,8 +22,9 @@ from fluffle.worker.services.turn import Train
 from fluffle.worker.services.unchanged import warn_if_unchanged, why_unchanged
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.contribution import shown
+from fluffle.worker.site.counted_states import CountedStates
 from fluffle.worker.site.held_out import HeldOut, measure
-from fluffle.worker.site.states import SiteStates
+from fluffle.worker.site.states import SiteStates, state_for
 from fluffle.worker.training.interface import Scope
 
 _log = logging.getLogger(__name__)
@@ -60,9 +61,7 @@ def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
     started = time.perf_counter()
     model = step.model
     trainer = site.trainers.of(model.plan)
-    turn = model.version, model.attempt
-    states = SiteStates(site.states, model.run.run_id, site.client)
-    state = _load(site, states, turn) if model.plan.keeps_state else None
+    state = _load(site, model) if model.plan.keeps_state else None
     scope = Scope(model.version, at_site=True, state=state)
     of_global = measure(trainer, model.tensors, scope, site.gate.policy)
     of_global = of_global._replace(overlap=site.overlap.finding)
@@ -77,11 +76,12 @@ def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
     }
     plan = model.plan.model_copy(update={"seed": seed})  # for steps such as random_k
     step = replace(step, model=model.model_copy(update={"plan": plan}))
-    # Pass None as the state, so that the steps use no error feedback: a site does not know which of
-    # its updates was counted last.
-    update, _ = make_update(step, trained, None, facts, np.random.default_rng, masked_later)
-    if model.plan.keeps_state:
-        states.save(turn, trained.state)
+    update, kept = make_update(step, trained, state, facts, np.random.default_rng, masked_later)
+    if model.plan.keeps_with_server:
+        update = CountedStates(site.states, model, site.client).save(update, kept)
+    elif model.plan.keeps_state:
+        states = SiteStates(site.states, model.run.run_id, site.client)
+        states.save((model.version, model.attempt), kept)
     return Training(update, trained.examples, of_global, of_local)
 
 
@@ -93,11 +93,11 @@ def seed_for(secret: bytes, model: GlobalModel) -> int:
     return int.from_bytes(hmac.digest(secret, about.encode(), "sha256"))
 
 
-def _load(site: SiteContext, states: SiteStates, turn: tuple[int, int]) -> Tensors | None:
-    state = states.load(turn)
+def _load(site: SiteContext, model: GlobalModel) -> Tensors | None:
+    state = state_for(site.states, model, site.client)
     if state is None:
         _log.warning(
-            f"version {turn[0]}: the earlier state of {site.client} is missing, so "
+            f"version {model.version}: the earlier state of {site.client} is missing, so "
             f"{site.client} starts with a new state."
         )
     elif not state:

@@ -36,6 +36,7 @@ _COLUMNS = (
     "task_sha256",
     "policy_sha256",
     "data_sha256",
+    "control_variate",
 )
 
 

@@ -71,10 +71,11 @@ def status(
     url: options.BrokerUrl, federation: str = "fluffle", json: options.OneObject = False
 ) -> None:
     """Show the proposed studies, and what each site has decided."""
-    from fluffle.sites.proposals import NO_ANSWER, polls
+    from fluffle.sites.proposals import NO_ANSWER, polls, without_proposal
     from fluffle.worker.tasks.same_task import SHORT
 
     found = polls(url, federation)
+    others = without_proposal(url, federation, found)
     if json:
         studies = [
             {
@@ -84,14 +85,28 @@ def status(
             }
             for poll in found
         ]
-        print_json({"studies": studies})
+        unnamed = [
+            {"sha256": sha256, "sites": {site: asdict(one) for site, one in answers.items()}}
+            for sha256, answers in others.items()
+        ]
+        print_json({"studies": studies, **({"without_proposal": unnamed} if unnamed else {})})
         return
-    if not found:
-        typer.echo("The broker has no proposals. To send one, run fluffle study propose.")
-    for poll in found:
-        typer.echo(f"{poll.study.name} ({poll.study.sha256[:SHORT]}), {poll.study.task}")
-        width = max(map(len, poll.answers), default=0)
-        for site, answer in poll.answers.items():
+    if not found and not others:
+        typer.echo(
+            "The broker knows of no study. To propose one, run fluffle study propose. If the "
+            "broker has lost its data, the sites' approvals still hold, and that command shows "
+            "them here again."
+        )
+    listed = {
+        f"{poll.study.name} ({poll.study.sha256[:SHORT]}), {poll.study.task}": poll.answers
+        for poll in found
+    }
+    for sha256, answers in others.items():
+        listed[f"{sha256[:SHORT]}: the broker no longer has the proposal; decisions hold"] = answers
+    for heading, answers in listed.items():
+        typer.echo(heading)
+        width = max(map(len, answers), default=0)
+        for site, answer in answers.items():
             reason = f": {answer.reason}" if answer.reason else ""
             typer.echo(f"  {site:{width}}  {answer.state}{reason}")
     if any(answer.state == NO_ANSWER for poll in found for answer in poll.answers.values()):

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
+from fluffle.aggregator.strategies.base import asks_of
+from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.errors import printable
 from fluffle.base.packages import REQUIREMENTS, packages_of
 from fluffle.broker.admin.post_office import letters_from_sites, letters_to_sites
@@ -25,6 +27,7 @@ from fluffle.schemas.studies import (
     promises_of,
     site_settings,
 )
+from fluffle.sites.runnable import check_runnable
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.tasks.same_task import SHORT
 
@@ -51,12 +54,12 @@ class Poll:
 
 
 def study_of(experiment: Experiment, code: Path, purpose: str) -> Study:
-    """Returns the study to which the runs of this experiment belong. No code is executed.
+    """Returns the study to which the runs of this experiment belong.
 
     code: the folder of the experiment's files. Raises: UserError if no site could train it.
     """
     name = experiment.task.name
-    plan = Plan.of(experiment, "delta")
+    plan = Plan.of(experiment, "delta", asks_of(make_strategy(experiment, code)))
     if not experiment.residents:
         raise UserError("The experiment has no sites. Name them in participation.residents.")
     if not is_in_file(name) or "/" in name:
@@ -71,6 +74,7 @@ def study_of(experiment: Experiment, code: Path, purpose: str) -> Study:
     files = task_files(name, file, own_first=True)
     if not files:
         raise UserError(f"there is no file {file}")
+    check_runnable(plan, file, kind)
     for hidden in sorted(files.keys() - task_files(name, file).keys()):
         _log.warning(
             f"Sites will import {hidden}, but on this machine an installed package hides this "
@@ -128,6 +132,18 @@ def polls(url: str, federation: str) -> list[Poll]:
             {site: _answer(standings.get(site), poll.study) for site in proposal.sites}
         )
     return list(found.values())
+
+
+def without_proposal(url: str, federation: str, known: list[Poll]) -> dict[str, dict[str, Answer]]:
+    """Returns the sites' answers about other studies, by hash and site. Raises: UserError."""
+    proposed = {one for poll in known for one in (poll.study.sha256, poll.study.earlier_sha256)}
+    found: dict[str, dict[str, Answer]] = {}
+    for site, told in sorted(letters_from_sites(url, federation, Standings).items()):
+        for sha256, standing in told.studies.items():
+            if sha256 not in proposed:
+                answer = Answer(standing.state, printable(standing.reason, MAX_REASON))
+                found.setdefault(sha256, {})[site] = answer
+    return found
 
 
 def _answer(told: Standings | None, study: Study) -> Answer:

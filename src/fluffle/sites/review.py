@@ -139,6 +139,9 @@ def _protection(terms: dict[str, str]) -> Iterator[str]:
     yield from (f"{key} = {text}" for key, text in terms.items() if is_protection(key))
     if not any(map(is_protection, terms)):
         yield "none: the organiser can read each update as it is"
+    if terms.get("aggregation.strategy") == value_text("scaffold"):
+        yield "With each update, the change of SCAFFOLD's control variate leaves: a mean gradient"
+        yield "of the site's data, as large as the model. No clipping and no noise protects it."
     if any(key.startswith("privacy.") for key in terms):
         yield "The aggregator applies [privacy] after it has read the updates. The site refuses"
         yield "a run that declares less, but cannot see whether the aggregator adds the noise."

@@ -19,6 +19,8 @@ def what_leaves(policy: SitePolicy) -> Iterator[str]:
         yield f"  until epsilon reaches {policy.privacy.epsilon:g} in a federation"
     if policy.helper is not None:
         yield f"  only masked for the helper {policy.helper.key}"
+    if policy.helper is None and not policy.objection_to_variates():
+        yield "  in runs of SCAFFOLD, also a control variate, without clipping or noise"
     trained = policy.metrics or Leaving(may_leave=() if policy.privacy else ("*",))
     yield f"results of a training: {_names(trained, 'metrics')}"
     if held_out := policy.evaluation:

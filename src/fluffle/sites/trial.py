@@ -29,6 +29,7 @@ from fluffle.schemas.protection import value_of
 from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS
 from fluffle.schemas.studies import Study
+from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.secure import SecureTable, scale_of
 from fluffle.sites.folder import SiteFolder
 from fluffle.worker.data.context import reading
@@ -43,6 +44,9 @@ from fluffle.worker.site.studies import KeptStudy
 from fluffle.worker.tasks.same_task import OtherTask, check_same_task
 
 _log = logging.getLogger(__name__)
+
+_VARIATE = "  control/… is the change of SCAFFOLD's control variate, without clipping or noise"
+_UNREADABLE = "This release cannot read the study's settings. Install the organiser's release."
 
 
 class Trial(NamedTuple):
@@ -64,6 +68,8 @@ def dry_run(
     """
     study = kept.study if kept else None
     experiment = _experiment(site, policy, file)
+    if file is None and study is not None:
+        experiment = _with_strategy_of(study, experiment)
     strategy = make_strategy(experiment)
     plan = Plan.of(
         experiment, strategy.sends, asks_of(strategy), extras=needs_new_workers(strategy)
@@ -72,7 +78,7 @@ def dry_run(
         named = RunTask.of("check", task_headers("check", experiment, file.parent))
         _warn_of_refusal(site, plan.in_run(named), study)
     elif study is not None:
-        plan = _plan_of(study, site.name, plan.seed)
+        plan = _plan_of(study, site.name, plan.seed).model_copy(update={"asks": plan.asks})
     if kept is not None and kept.seed is not None:
         plan = plan.model_copy(update={"seed": kept.seed})
     broker = EmbeddedBroker()
@@ -82,8 +88,11 @@ def dry_run(
     leader.consume(10)
     run = RunStamp(run_id="check", run_started=1, epoch=1)
     weights = make_tried_trainer(own_plan(plan, policy.data.seed, is_study=False)).initial()
-    tensors = broadcast_of(strategy, strategy.init(weights)) if plan.extras else weights
-    model = GlobalModel(run=run, version=0, plan=plan, tensors=tensors)
+    tensors = (
+        broadcast_of(strategy, strategy.init(weights)) if plan.extras or plan.asks else weights
+    )
+    first_states = ",".join("" for _ in experiment.residents) if plan.keeps_with_server else None
+    model = GlobalModel(run=run, version=0, plan=plan, site_states=first_states, tensors=tensors)
     published = Envelope.of(model, {TAKES_SITE_METRICS: 1})
     leader.publish_model(published)
     with TemporaryDirectory() as folder:
@@ -112,6 +121,7 @@ def dry_run(
     lines = [
         f"the site would send {delivery.envelope.size} bytes for one version, with these tensors:",
         *(f"  {name}  {a.dtype} {list(a.shape)}" for name, a in message.tensors.items()),
+        *([_VARIATE] if plan.sends_variates else []),
         f"and these numbers: examples {message.examples}, "
         + ", ".join(f"{name} {value:.4g}" for name, value in message.metrics.items()),
         *shared,
@@ -141,6 +151,7 @@ def _plan_of(study: Study, site: str, seed: int) -> Plan:
                 {**tables.get(table, {}), key: value_of(text)} if key else value_of(text)
             )
         tables["task"]["name"] = study.task
+        tables.pop("aggregation", None)  # it makes the strategy
         tables.pop("privacy", None)  # the aggregator applies it
         if masked := tables.pop("secure_aggregation", None):
             usual = SecureTable()
@@ -148,9 +159,21 @@ def _plan_of(study: Study, site: str, seed: int) -> Plan:
             tables["secure"] = {"max_weight": usual.max_weight, **rounding, **masked}
         return Plan.model_validate({**tables, "seed": seed, "sends": "delta", "residents": site})
     except (ValueError, TypeError):
-        raise UserError(
-            "This release cannot read the study's settings. Install the organiser's release."
-        ) from None
+        raise UserError(_UNREADABLE) from None
+
+
+def _with_strategy_of(study: Study, experiment: Experiment) -> Experiment:
+    """Returns the experiment with the study's strategy, if it names one. Raises: UserError."""
+    prefix = "aggregation."
+    keys = {k.removeprefix(prefix): v for k, v in study.settings.items() if k.startswith(prefix)}
+    if not keys:
+        return experiment
+    try:
+        table = {key: value_of(text) for key, text in keys.items()}
+        aggregation = strategies()[table["strategy"]].model_validate(table)
+    except (ValueError, TypeError, KeyError):
+        raise UserError(_UNREADABLE) from None
+    return experiment.model_copy(update={"aggregation": aggregation})
 
 
 def _experiment(site: SiteFolder, policy: SitePolicy, file: Path | None) -> Experiment:

@@ -242,7 +242,7 @@ def _seeds(series: Series) -> str:
 def _strategy(run: RunData) -> str:
     experiment = run.experiment
     who = (
-        f"cohorts of {experiment.concurrency:,}"
+        f"cohorts of {experiment.in_flight:,}"
         if experiment.participation.mode == "cohort"
         else f"{experiment.concurrency:,} in flight"
     )

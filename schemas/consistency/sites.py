@@ -1,0 +1,42 @@
+"""The settings of a simulation that sites cannot have (docs/simulation-to-sites.md)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fluffle.schemas.consistency.decisions import UNIFORM
+from fluffle.schemas.table import NoEffect
+
+if TYPE_CHECKING:
+    from fluffle.schemas.experiment import Experiment
+
+
+def check_sites(experiment: Experiment) -> None:
+    """Raises: ValueError if the experiment's sites could not do what it asks."""
+    strategy = experiment.aggregation.strategy
+    if strategy in ("scaffold", "feddyn") and experiment.training.algorithm:
+        raise ValueError(
+            f"sites (participation.residents) run {strategy} only with its own client algorithm: "
+            "remove training.algorithm"
+        )
+    if not experiment.has_site_rounds:
+        return
+    participation = experiment.participation
+    remedies = {
+        "set task.clients = 0": experiment.task.clients,
+        "remove participation.sampling_rate": participation.sampling_rate < 1,
+        "remove participation.selection": participation.selection != UNIFORM,
+    }
+    if needed := [remedy for remedy, is_needed in remedies.items() if is_needed]:
+        raise ValueError(
+            "with participation.mode = 'cohort', each round has all sites "
+            f"(participation.residents) and nobody else: {', and '.join(needed)}"
+        )
+    idle = {
+        "over_selection": participation.over_selection > 1,
+        "stop_stale": participation.stop_stale,
+        "assignment_deadline_s": participation.assignment_deadline_s,
+    }
+    for key, is_set in idle.items():
+        if is_set:
+            raise NoEffect(f"participation.{key}", "in rounds among sites, which get no turns")
