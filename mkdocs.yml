@@ -44,6 +44,7 @@ validation:
 
 nav:
   - Home: index.md
+  - Install: install.md
   - Tutorial:
       - tutorial/1-first-model.md
       - tutorial/2-slow-clients.md
@@ -54,7 +55,7 @@ nav:
       - Concepts: concepts.md
       - Simulate: simulate.md
       - Stop and continue a simulation: checkpoints.md
-      - Many cores, cards and machines: clusters.md
+      - Many cores, GPUs and machines: clusters.md
       - Data and partitions: data.md
       - Strategies: strategies.md
       - Client algorithms: algorithms.md
@@ -92,6 +93,7 @@ nav:
       - Reliability: reliability.md
       - Upgrade Fluffle: upgrading.md
   - Look up:
+      - Limits: limits.md
       - Troubleshooting: troubleshooting.md
       - Reference: reference/index.md
       - Every key: reference/experiment.md

@@ -8,6 +8,8 @@ name:
 - ``GROUP/--/…``: the own name, escaped and cut into short parts;
 - ``non_trainable/--float32/…``: an array with larger numbers, such as an attention mask with -inf.
   The tensor has the bits of its numbers, as integers. So nothing is computed with them.
+
+Version 0 decides which arrays are trainable, and trainers follow it.
 """
 
 from __future__ import annotations
