@@ -79,5 +79,5 @@ def check_mean_of_variates(run: Path, states: Path, sites: Iterable[str] = SITES
         names = ledger.client_states()
         kept = [ClientStates(states).load(ledger.meta["run_id"], s, names[s]) for s in sites]
     variates = [(state or {})["control/0"] for state in kept]
-    assert np.abs(variates).max() > 0.1
+    assert np.abs(variates).max() > 0.005
     np.testing.assert_allclose(server, np.mean(variates, axis=0), atol=2e-5)

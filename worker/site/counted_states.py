@@ -21,9 +21,8 @@ from fluffle.schemas.studies import site_settings
 from fluffle.worker.services.client_state import ClientStates
 
 LOST_STATE = (
-    "the site lacks the state of its last counted update, so its folder or the run's folder is an "
-    "older copy. Restore the newest one, or let the organiser begin a new run with the same "
-    "weights: fluffle rollback RUN --version N --out NEW"
+    "the site lacks the state of its last counted update. Restore the newest folders of the site "
+    "and the run, or begin anew with fluffle rollback"
 )
 
 
@@ -33,6 +32,7 @@ class CountedStates:
     def __init__(self, states: ClientStates, model: GlobalModel, site: str) -> None:
         self._states = states
         self._plan = model.plan
+        self._version = str(model.version)
         self._whose = model.run.run_id, site
         self._sent = model.run.run_id, f"{site}.sent"
         self._before = model.state_of(site) or ""
@@ -54,9 +54,10 @@ class CountedStates:
         if self.is_saved() and (tensors := self._states.load(*self._sent, name)):
             return update.model_copy(update={"tensors": tensors})
         self.drop()
-        for older in self._states.names(*self._sent):
-            self._states.drop(*self._sent, older)
-        self._states.put(*self._sent, name, update.tensors, "")
+        for older, version in self._states.names(*self._sent).items():
+            if version != self._version:  # a restarted aggregator may repeat an earlier attempt
+                self._states.drop(*self._sent, older)
+        self._states.put(*self._sent, name, update.tensors, self._version)
         self._states.save(*self._whose, self._name, state, self._before)
         files = self._states.file(*self._sent, name), self._states.file(*self._whose, self._name)
         for file in filter(None, files):
