@@ -30,6 +30,9 @@ class Arrays(ArrayTask):
     def weights(self):
         return {"w": np.full((4, 1), 0.5, np.float32)}
 
+    def client_indices(self, client):
+        return np.arange(10 + 5 * int(client))
+
     def train(self, weights, client, rng, state):
         x, y = rows(int(client[-1]))
         w = weights["w"]
