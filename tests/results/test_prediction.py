@@ -58,7 +58,7 @@ EXPECTED = by_pandas(NEW, patients()).astype(np.float32)
 
 
 def simulate(folder: Path, task: Any, **keys: Any) -> fl.Run:
-    keys = {"clients": 2, "versions": 1, "clock": "virtual", "progress": False} | keys
+    keys = {"clients": 2, "versions": 1, "slots": 1, "clock": "virtual", "progress": False} | keys
     return fl.run(task=task, out=folder / "run", **keys)
 
 

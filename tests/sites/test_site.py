@@ -329,6 +329,7 @@ def test_a_service_keeps_a_site_running_and_cannot_change_its_data(
         site = yaml.safe_load(text)["services"]["site"]
         assert site["restart"] == "unless-stopped"
         assert site["volumes"][1]["read_only"]
+        assert site["volumes"][0] == f".:{Path(site['environment']['HF_HOME']).parent}"
     else:
         made = yaml.safe_load((folder / "service.yaml").read_text())["spec"]["template"]["spec"]
         mounts = {one["name"]: one for one in made["containers"][0]["volumeMounts"]}

@@ -275,6 +275,7 @@ def test_weight_decay_is_short_for_the_parameter() -> None:
 
 def test_a_training_that_changes_no_weight_is_named_once(tmp_path, said) -> None:
     keys = {"clock": "virtual", "slots": 2, "progress": False, "clients": 2, "versions": 4}
+    keys["optimizer"] = "sgd"  # for others, each process takes seconds to import torch.optim
     fl.run(task=task_of(), out=tmp_path, version_schedule={"kind": "linear", "over": 1}, **keys)
     (line,) = (one for one in said if "changed no weight" in one)
     assert "version_schedule has reached the rate 0" in line

@@ -6,6 +6,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from pyarrow import parquet
@@ -19,6 +20,11 @@ VISITS = {"age": [61, 47, 70], "pain": [1, 0, 0]}
 def save(path: Path, **columns: Any) -> Path:
     parquet.write_table(pa.table({**VISITS, **columns}), path)
     return path
+
+
+def test_a_column_of_float16(tmp_path: Path) -> None:
+    file = save(tmp_path / "a.parquet", age=np.array([61.5, 47, 70], np.float16))
+    assert read_parquet(file, target="pain").x.tolist() == [[61.5], [47], [70]]
 
 
 def test_a_folder_that_is_partitioned_by_site(tmp_path: Path) -> None:
