@@ -120,6 +120,12 @@ def read_environments(folder: Path) -> list[dict[str, Any]]:
     return found if isinstance(found, list) and all(isinstance(e, dict) for e in found) else []
 
 
+def first_start(folder: Path) -> str | None:
+    """Returns when the run was first started, in ISO 8601; None if this was not recorded."""
+    since = (read_environments(folder) or [{}])[0].get("since")
+    return since if isinstance(since, str) else None
+
+
 def data_of(folder: Path) -> Path | None:
     """Returns the ``--data`` with which the run was last started; None if there was none."""
     place = (read_environments(folder) or [{}])[-1].get("data")

@@ -33,6 +33,7 @@ class _Run(BaseModel, frozen=True):
     root: Path
     earlier: DataDescription
     inputs: Any = None
+    started: str | None = None
 
     @property
     def owner(self) -> str:
@@ -71,10 +72,13 @@ _readings: dict[tuple[Path, str], Reading] = {}
 
 
 @contextmanager
-def reading_as(earlier: DataDescription, task: str, root: Path) -> Iterator[None]:
+def reading_as(
+    earlier: DataDescription, task: str, root: Path, started: str | None = None
+) -> Iterator[None]:
     """Inside this context, readers follow a run's description, also in worker processes.
 
     task: the name of the run's task. root: the folder or file of the task's data.
+    started: the time of the run's first start, in ISO 8601.
     """
     inputs = earlier.of_model.inputs if earlier.of_model else None
     run = _Run(
@@ -82,6 +86,7 @@ def reading_as(earlier: DataDescription, task: str, root: Path) -> Iterator[None
         root=root.resolve(),
         earlier=earlier.model_copy(update={"parts": {}}),
         inputs=inputs,
+        started=started,
     )
     text = json.dumps(run.model_dump(mode="json"))
     with ExitStack() as stack:
@@ -111,6 +116,12 @@ def inputs_before() -> Any:
     """Returns ``ExampleFacts.inputs`` as the present run has stored it; None for a new run."""
     run = _present_run()
     return None if run is None else run.inputs
+
+
+def time_started() -> str | None:
+    """Returns when the present run was first started; None for a new run."""
+    run = _present_run()
+    return None if run is None else run.started
 
 
 def rules_in_use() -> str:

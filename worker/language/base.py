@@ -72,12 +72,12 @@ class Base:
         return labels_in(self._config(folder))
 
     def made(
-        self, folder: Path, tokenizer: Any, classes: Sequence[str], are_declared: bool, tells: bool
+        self, folder: Path, tokenizer: Any, classes: Sequence[str], are_declared: bool, logs: bool
     ) -> Any:
         """Returns a new model with its adapter. Raises: UserError.
 
         classes: those of a classifier. are_declared: whether the user has listed them.
-        tells: whether to log the model's size and hash.
+        logs: whether to log the model's size and hash.
         """
         new: list[str] = []
         if isinstance(self.model, str):
@@ -96,8 +96,8 @@ class Base:
             # By this token, a decoder finds a text's end.
             for config in (model.config, model.config.get_text_config()):
                 config.pad_token_id = padding_of(tokenizer)
-        tells = tells and _log.isEnabledFor(logging.INFO)
-        found = _sha256_of(model, tokenizer, new) if tells or self.sha256 else None
+        logs = logs and _log.isEnabledFor(logging.INFO)
+        found = _sha256_of(model, tokenizer, new) if logs or self.sha256 else None
         if self.sha256 not in (None, found) and self.sha256 != _sha256_of(
             model, tokenizer, new, as_loaded=True
         ):
@@ -111,7 +111,7 @@ class Base:
         if hasattr(self.model, "state_dict"):  # training must not change the user's object
             for parameter in trained:
                 parameter.data = parameter.data.clone()
-        if tells:
+        if logs:
             count = sum(one.numel() for one in trained)
             _log.info("%s", f"{self.name}: {count:,} weights train; the base has sha256={found!r}")
         return model

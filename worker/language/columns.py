@@ -81,17 +81,17 @@ def columns_in(rows: Rows, others: list[str]) -> Columns:
     return ways[0]
 
 
-class Beside(NamedTuple):
+class ChatColumns(NamedTuple):
     """The columns that belong to a chat, beside its messages."""
 
     system: str | None = None
     tools: str | None = None
 
 
-def beside_in(rows: Rows, used: list[str]) -> Beside:
+def chat_columns_in(rows: Rows, used: list[str]) -> ChatColumns:
     """Returns those of the well-known columns that have no other use."""
     has = {same_name(str(name)): name for name in rows.columns if name not in used}
-    return Beside(next((has[name] for name in _SYSTEM if name in has), None), has.get("tools"))
+    return ChatColumns(next((has[name] for name in _SYSTEM if name in has), None), has.get("tools"))
 
 
 def check_columns(rows: Rows, names: list[str]) -> None:

@@ -18,10 +18,10 @@ from fluffle.worker.data.partitions import some_of_each
 from fluffle.worker.files.understood import line, numbers_of, several
 from fluffle.worker.language import tokens
 from fluffle.worker.language.columns import (
-    Beside,
+    ChatColumns,
     Columns,
-    beside_in,
     chat_at,
+    chat_columns_in,
     check_columns,
     name_at,
     text_at,
@@ -101,7 +101,7 @@ class Reader:
     classes: Sequence[str] | None
     #: The labels that the model names.
     of_model: Sequence[str] = ()
-    beside: Beside = field(default_factory=Beside)
+    beside: ChatColumns = field(default_factory=ChatColumns)
 
     def texts(self, rows: Rows) -> Texts:
         """Returns the examples. Raises: UserError."""
@@ -111,7 +111,7 @@ class Reader:
                 f"{rows.source} has chats, but the model has no chat template. Choose a model for "
                 "chats, or pass a tokenizer= with a chat_template."
             )
-        beside = Beside() if self.columns.text else beside_in(rows, self._used)
+        beside = ChatColumns() if self.columns.text else chat_columns_in(rows, self._used)
         return replace(self, beside=beside)._texts(rows)
 
     def _texts(self, rows: Rows) -> Texts:

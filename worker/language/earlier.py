@@ -1,12 +1,14 @@
 """Recognises a run that release 0.4.0 has begun.
 
-Such a run keeps its loss without the model's further terms, its adapters in the experts, and its
-hash of the base. Its experiment file gets no defaults from the task.
+Such a run keeps its tokens, its loss without the model's further terms, its adapters in the
+experts, and its hash of the base. Its experiment file gets no defaults from the task.
 """
 
 from __future__ import annotations
 
-from fluffle.worker.data.readings import inputs_before
+from datetime import datetime
+
+from fluffle.worker.data.readings import inputs_before, time_started
 
 #: What a run's description calls a language task's inputs, now and in release 0.4.0.
 INPUTS = "tokens"
@@ -16,3 +18,9 @@ EARLIER_INPUTS = "text"
 def is_earlier_run() -> bool:
     """Returns whether release 0.4.0 has begun the present run."""
     return bool(inputs_before() == EARLIER_INPUTS)
+
+
+def earlier_date() -> datetime | None:
+    """Returns the local date that release 0.4.0 has given the present run's chat template."""
+    started = time_started() if is_earlier_run() else None
+    return datetime.fromisoformat(started).astimezone() if started else None

@@ -145,11 +145,14 @@ class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels):
     request: ClassVar[Request]
     #: What a script has read. A task in a file reads from its ``data_dir``.
     read: ClassVar[Material | None] = None
-    _has_told = False
+    _has_logged = False
 
     @cached_property
     def material(self) -> Material:
         """The tokenizer and the texts."""
+        if self.read and is_earlier_run() and not self.read.columns.text:
+            # The script has read its chats before the run, and so by today's rules.
+            return Material(replace(self.request, columns=self.read.columns), self.read.folder)
         return self.read or Material(self.request, self.data_dir, of_sites=not self.clients)
 
     @property
@@ -159,10 +162,10 @@ class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels):
 
     def model(self) -> Any:
         material = self.material
-        tells = not self._has_told
-        self._has_told = True
+        logs = not self._has_logged
+        self._has_logged = True
         return self.request.base.made(
-            material.folder, material.tokenizer, material.classes, bool(self.request.classes), tells
+            material.folder, material.tokenizer, material.classes, bool(self.request.classes), logs
         )
 
     def dataset(self) -> Any:
@@ -189,6 +192,10 @@ class LanguageTask(TorchTask, label=GROUP, batch_weight=counted_labels):
     def step(self, model: Any, batch: dict[str, Any]) -> tuple[Any, Any]:
         loss, logits = loss_and_logits(model, batch)
         return loss, logits.float() if self.material.classes else loss
+
+    def _fluffle_pins_frozen(self) -> bool:
+        # A configuration of PEFT may add frozen weights, or change the base.
+        return bool(self.request.base.sha256) and isinstance(self.request.base.lora, int)
 
     def _fluffle_save(self, model: Any, folder: Path) -> None:
         save_pretrained(model, self.material.tokenizer, folder / "model")

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fluffle.base.errors import describe, printable
 from fluffle.schemas import UserError
 from fluffle.worker.language.chats import Chat, is_answer
+from fluffle.worker.language.earlier import earlier_date, is_earlier_run
 
 #: This text shows where a template writes a part of a message.
 _MARK = "fluffle0mark"
@@ -97,7 +98,7 @@ def _answered(tokenizer: Any, chat: Chat, tools: Any) -> _Answered:
     thoughts.append(closes and inside.strip().removeprefix("<think>"))
     if any(one and str(one).strip() not in found.text[found.start :] for one in thoughts):
         raise UserError(f"the chat template leaves out an answer's reasoning. {_OTHER_TEMPLATE}.")
-    if not found.text.endswith(str(tokenizer.eos_token)):
+    if not (found.text.endswith(str(tokenizer.eos_token)) or is_earlier_run()):
         found = found._replace(text=found.text + _missing_end(tokenizer, chat, tools))
     return found
 
@@ -202,13 +203,14 @@ def _open_ended(tokenizer: Any, text: str) -> list[int]:
 
 
 def _rendered(tokenizer: Any, chat: Chat, tools: Any, asks: bool = False, **variables: Any) -> str:
+    today = earlier_date() or _TODAY
     try:
         text = tokenizer.apply_chat_template(
             chat,
             tools=tools,
             tokenize=False,
             add_generation_prompt=asks,
-            chat_template=_with_fixed_date(tokenizer.get_chat_template(tools=tools)),
+            chat_template=_with_fixed_date(tokenizer.get_chat_template(tools=tools), today),
             **variables,
         )
     except Exception as error:  # a template can raise any error
@@ -220,10 +222,10 @@ def _rendered(tokenizer: Any, chat: Chat, tools: Any, asks: bool = False, **vari
 
 
 @lru_cache(maxsize=4)
-def _with_fixed_date(template: str) -> str:
+def _with_fixed_date(template: str, today: datetime) -> str:
     """A template's variables must be data, so a macro takes the place of ``strftime_now``."""
-    dates = {f"%{code}": _TODAY.strftime(f"%{code}") for code in "aAbBcdDeFHIjmMpSTxXyYzZ"}
-    dates |= {"%-d": str(_TODAY.day), "%-m": str(_TODAY.month)}
+    dates = {f"%{code}": today.strftime(f"%{code}") for code in "aAbBcdDeFHIjmMpSTxXyYzZ"}
+    dates |= {"%-d": str(today.day), "%-m": str(today.month)}
     filters = "".join(f" | replace({code!r}, {text!r})" for code, text in dates.items())
     macro = "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}\n"
     return macro + template if "strftime_now" in template else template

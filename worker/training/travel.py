@@ -62,6 +62,8 @@ class Travel:
             raise UserError("[weights]: clients would send no trainable weight")
         compared = [name for name in self._frozen if name not in unused]
         self._hash = self._hash_of(compared) if self._frozen else None
+        #: False if something else has checked the frozen weights.
+        self.compares_frozen = True
 
     def _hash_of(self, names: Sequence[str]) -> Array:
         digest = hashlib.sha256()
@@ -95,7 +97,9 @@ class Travel:
                 raise ValueError(f"these weights do not fit the model: {name} is missing")
         if self._hash is not None and not np.array_equal(base[FROZEN], self._hash):
             # In runs of 0.3.0, the hash includes the unused weights.
-            if not np.array_equal(base[FROZEN], self._hash_of(self._frozen)):
+            if self.compares_frozen and not np.array_equal(
+                base[FROZEN], self._hash_of(self._frozen)
+            ):
                 raise UserError(
                     "the frozen weights in this process are not the same as in version 0. model() "
                     "must build the same frozen weights everywhere: from the same file, with the "

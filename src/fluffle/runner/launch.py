@@ -84,13 +84,15 @@ def _warn_if_not_compared(run: RunContext) -> None:
 @contextmanager
 def _as_before(run: RunContext) -> Iterator[RunContext]:
     """Inside this context, readers read the files as they did for the run in the folder."""
+    from fluffle.aggregator.ledger.record import first_start
     from fluffle.results.model import last_stage
     from fluffle.worker.data.readings import reading_as
     from fluffle.worker.tasks.registry import given_data, use
 
     use()
     earlier = last_stage(run.folder).data
-    with reading_as(earlier, run.experiment.task.name, given_data() or run.code):
+    started = first_start(run.folder)
+    with reading_as(earlier, run.experiment.task.name, given_data() or run.code, started):
         yield replace(run, description=earlier)
 
 

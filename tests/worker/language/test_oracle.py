@@ -9,7 +9,13 @@ from typing import Any
 import pytest
 
 import fluffle as fl
+from fluffle.config.sources import resolve
+from fluffle.schemas import Plan
+from fluffle.schemas.run_task import RunTask
+from fluffle.schemas.tensors import FROZEN
+from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.language.inference import classified
+from fluffle.worker.training.interface import Job
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
@@ -111,3 +117,11 @@ def test_the_hash_is_that_of_the_files(name: str, tiny: Path, tmp_path: Path) ->
     task = fl.language_task(tmp_path, [{"text": "ab"}] * 3, tokenizer=tiny, lora=2, sha256=pin)
     adapted = [name for name in fl.one_turn(task=task, clients=1).tensors if "lora_A" in name]
     assert len(adapted) == 4  # none in the experts
+    # Under another release, these weights have other names, and so another hash in version 0.
+    plan = Plan.of(resolve({}, {"task": task, "clients": 1}).experiment, "delta")
+    plan = plan.model_copy(update={"task": plan.task.model_copy(update={"clients": 0})})
+    site = make_trainer(plan.in_run(RunTask("run", plain_sha256="of the same files")))
+    version = site.initial() | {FROZEN: site.initial()[FROZEN][::-1]}
+    assert (site.train(version, Job("lab", 1)).tensors[FROZEN] == version[FROZEN]).all()
+    with pytest.raises(fl.UserError, match="frozen weights"):  # this site may have another pin
+        make_trainer(plan.in_run(RunTask("run"))).train(version, Job("lab", 1))

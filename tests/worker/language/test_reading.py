@@ -10,6 +10,9 @@ from typing import Any
 import pytest
 
 import fluffle as fl
+from fluffle.schemas.provenance import DataDescription, ExampleFacts
+from fluffle.schemas.tables.data import PartitionTable
+from fluffle.worker.data.readings import reading_as
 from fluffle.worker.language.corpus import Texts
 
 transformers = pytest.importorskip("transformers")
@@ -271,6 +274,16 @@ def test_the_transform_of_a_data_set_applies(tiny: Path) -> None:
 def test_a_template_gets_the_same_date_on_every_day(tiny: Path) -> None:
     dated = with_template(tiny, "{{ strftime_now('%Y-%m-%d') }}" + WITH_TOOLS)
     assert read(tiny, ROWS, tokenizer=dated)[0][0][0].startswith("2024-07-26<user>")
+
+
+def test_a_run_of_release_040_keeps_its_date_and_its_open_answers(tiny: Path) -> None:
+    template = "{{ strftime_now('%Y-%m') }}" + WITH_TOOLS.replace("<end>", "")
+    rows = [{"messages": [ASKED, SAID]}]
+    task = fl.language_task(tiny, rows, test=rows, tokenizer=with_template(tiny, template))
+    facts = ExampleFacts(count=1, inputs="text", fingerprint="")
+    with reading_as(DataDescription(parts={"dataset()": facts}), "", tiny, "2025-03-15T12:00:00Z"):
+        (tokens,) = task(1, PartitionTable(), 0).dataset().tokens
+    assert task.read.tokenizer.decode(tokens.ids) == "2025-03<user>q<assistant>a"
 
 
 @pytest.mark.parametrize("end", ["<user>", "<end>"])

@@ -67,7 +67,12 @@ def new_weights(plan: Plan, task: Task, device: torch.device = _CPU) -> Weights:
     model = new_model(task, plan.seed)
     # PEFT keeps the random head that it has replaced, which differs in each start of a script.
     unused = replaced_keys(model) if has_module(task) else []
-    return Weights(model, plan.weights, device, unused)
+    weights = Weights(model, plan.weights, device, unused)
+    # Releases of Transformers name and join a base's weights differently, but give it the same pin.
+    sites_share_code = not task.clients and (plan.run is None or plan.run.plain_sha256)
+    if sites_share_code and plan.weights is None and task._fluffle_pins_frozen():
+        weights.travel.compares_frozen = False
+    return weights
 
 
 def _make_lazy_weights(task: TorchTask, model: nn.Module, seed: int) -> None:

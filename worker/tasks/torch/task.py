@@ -175,6 +175,10 @@ class TorchTask(Task):
         """Returns the owner of each test example, if ``test()`` names its clients."""
         return owners_as_in(part_read(self, "dataset"), part_read(self, "test"))
 
+    def _fluffle_pins_frozen(self) -> bool:
+        """Returns whether ``model`` itself compares all frozen weights with a hash in the code."""
+        return False
+
     def _returned(self, part: str) -> Any:
         with seeded(self.seed):
             if part not in self._parts:
