@@ -7,15 +7,15 @@ class cannot restore is rejected.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import Field
 
 from fluffle.base.errors import UserError, contained
-from fluffle.plugins.registry import UPDATE_STEP, guarded
+from fluffle.plugins.registry import UPDATE_STEP, blamed
 from fluffle.schemas.table import KeywordArguments
 from fluffle.schemas.tensors import Spec, Tensors, copied, spec
 from fluffle.schemas.transforms.base import Draws, OwnStep, Transform
@@ -77,5 +77,5 @@ class CustomTransform:
             )
         return copied(made)
 
-    def _trying(self, verb: str, work: Callable[[], Any]) -> Any:
-        return guarded(f"{verb} of the step {self.name}", self.inner, work)
+    def _users_code(self, verb: str) -> AbstractContextManager[None]:
+        return blamed(f"the {verb} of the step {self.name} failed", self.inner)

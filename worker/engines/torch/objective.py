@@ -38,7 +38,7 @@ _CLASS_OF = {
     nn.functional.binary_cross_entropy: nn.BCELoss,
     nn.functional.soft_margin_loss: nn.SoftMarginLoss,
 }
-_OUTPUTS_OF: dict[type, Outputs] = {
+_OUTPUTS_OF: dict[Any, Outputs] = {
     nn.CrossEntropyLoss: "classes",
     nn.NLLLoss: "classes",
     nn.MultiMarginLoss: "classes",
