@@ -139,8 +139,8 @@ broker: ## Install a RabbitMQ server for the tests if there is none
 docs: $(DEV) ## Build the documentation in site/ (ARGS=serve: show it while you write)
 	@$(BIN)/mkdocs $(or $(ARGS),build --strict)
 
-wheel: $(INSTALLED) ## Build what sites install, in dist/: a wheel and the lists of its dependencies
-	@rm -rf dist && mkdir dist && cp requirements/{cpu,gpu,torch,torch-base}.txt dist/
+wheel: $(VENV)/build.stamp ## Build what sites install, in dist/: a wheel, the lists of its dependencies, and install.sh
+	@rm -rf dist && mkdir dist && cp requirements/{cpu,gpu,torch,torch-base}.txt deploy/install.sh dist/
 	@$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --no-index --wheel-dir dist .
 	@cd dist && $$(command -v sha256sum || echo shasum -a 256) * > SHA256SUMS && cat SHA256SUMS
 
@@ -172,6 +172,11 @@ $(INSTALLED): pyproject.toml requirements/$(EXTRA).txt
 	@echo "installing into $(VENV) …"
 	@[ -e $@ ] || { rm -f $(VENV)/*.stamp && $(PIP) --quiet uninstall --yes tensorflow tensorflow-cpu; }
 	@$(call install,$(EXTRA)$(comma)data$(comma)report$(comma)pandas,$(EXTRA) build)
+	@touch $@
+
+$(VENV)/build.stamp: requirements/build.txt
+	@$(environment)
+	@$(PIP) install --require-hashes -r $<
 	@touch $@
 
 $(DEV): $(INSTALLED) requirements/dev.txt

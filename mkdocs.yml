@@ -79,9 +79,10 @@ nav:
       - Measured: measured.md
   - RabbitMQ and sites:
       - Run on RabbitMQ: rabbitmq.md
-      - Sites: sites.md
-      - From a simulation to sites: simulation-to-sites.md
       - Studies: studies.md
+      - Run a site: sites.md
+      - Organise sites: organiser.md
+      - From a simulation to sites: simulation-to-sites.md
       - Results at sites: site-results.md
       - Security: security.md
       - Differential privacy: privacy.md

@@ -291,6 +291,9 @@ class Leader:
             return
         site = _sender(delivery) or getattr(message, "client", "")
         if site in self._experiment.residents:
+            if site not in self.presence.last_heard and isinstance(message, ClientUpdate):
+                # A site of 0.4.0 tells only the run's first leader that it has joined.
+                self.presence.hear(Event(run=message.run, kind="joined", worker=site))
             self.presence.saw(site)
             if RATIONED in envelope.headers:
                 self.coordinator.pacing.ration()
@@ -528,7 +531,10 @@ class Leader:
             limit = 0 if self._experiment.has_site_rounds else self._experiment.max_staleness
             if limit is not None:
                 headers[MAX_STALENESS] = limit
-        return Envelope.of(model, headers)
+        envelope = Envelope.of(model, headers)
+        has_withdrawn = self._experiment.residents and self._ledger.withdrawn()
+        # Every mailbox gets what is published, also that of a site which has withdrawn.
+        return replace(envelope, on_request=True) if has_withdrawn else envelope
 
     def _traffic(self, delivery: Delivery) -> Traffic:
         """Returns the traffic of the current message, including the models that its sender

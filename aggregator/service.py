@@ -229,7 +229,7 @@ class AggregatorService:
                 _log.info(
                     "Another aggregator leads this federation. This aggregator waits to take over. "
                     "To run two experiments at the same time, give each experiment its own "
-                    "--federation. Sites need an invitation to each federation (docs/studies.md)."
+                    "--federation. Sites need an invitation to each federation (docs/organiser.md)."
                 )
                 self._waited = True
         return False

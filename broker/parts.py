@@ -116,7 +116,7 @@ def is_large(envelope: Envelope) -> bool:
     whole = LARGE_FOR_SITES_BYTES if is_for_sites else LARGE_BYTES
     if WHOLE in envelope.headers:
         whole = _LARGE_FOR_PREVIEW_BYTES
-    return whole < envelope.size <= MAX_BODY_BYTES
+    return (envelope.on_request or whole < envelope.size) and envelope.size <= MAX_BODY_BYTES
 
 
 @dataclass(frozen=True, slots=True)

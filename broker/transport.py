@@ -52,6 +52,8 @@ class Envelope:
     too_large: str = ""
     #: Set on arrival: whether some parts of the message are missing (``body`` is then empty).
     incomplete: bool = False
+    #: For a model: even small weights go only to those who fetch them.
+    on_request: bool = False
 
     @cached_property
     def size(self) -> int:

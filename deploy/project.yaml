@@ -1,8 +1,11 @@
 # What PROJECT=FOLDER adds to the services of compose.yaml, which extend these. Compose has no conditions,
-# so each entry has a twin that adds nothing. Paths begin in this file's folder.
+# so each entry has a twin for runs without one. Paths begin in this file's folder.
 
 x-built: &built
   pull_policy: build # at every start, so that the image has the present packages. Docker's cache makes it quick
+
+x-local: &local
+  pull_policy: never # a missing image is built. One of this name on Docker Hub would not be ours
 
 x-folder: &folder
   type: bind
@@ -13,7 +16,7 @@ x-folder: &folder
     create_host_path: false
 
 services:
-  trainer: {}
+  trainer: *local
   trainer-of-project:
     <<: *built
     build:
@@ -24,7 +27,7 @@ services:
       HF_HOME: /data/huggingface # one download for all workers
     volumes: [*folder]
 
-  aggregator: {}
+  aggregator: *local
   aggregator-of-project:
     <<: *built
     build:
@@ -33,7 +36,7 @@ services:
         PROJECT: ${PROJECT:-}
     volumes: [*folder]
 
-  other: {}
+  other: *local
   other-of-project:
     <<: *built
     build:

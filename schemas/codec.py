@@ -34,6 +34,7 @@ from fluffle.schemas.auc_bins import AUC_BINS
 from fluffle.schemas.errors import DecodeError, NewerSchema
 from fluffle.schemas.facts import OPTIONAL
 from fluffle.schemas.messages import TYPES, Message
+from fluffle.schemas.tables.columns import as_text
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
 
 #: The schema version of the messages that this release sends.
@@ -99,6 +100,8 @@ def _parts_of(message: Message) -> tuple[dict[str, Any], Tensors | None]:
     fields["run"] = message.run.__dict__
     if (plan := fields.get("plan")) is not None:
         fields["plan"] = plan.model_dump(mode="python", exclude_none=True)
+        if plan.task.columns:
+            fields["plan"]["task"]["columns"] = as_text(plan.task.columns)
     return {"schema": SCHEMA_VERSION, "type": message.type, **fields}, message.payload
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import Field, FiniteFloat, SerializerFunctionWrapHandler, model_serializer
 
@@ -84,3 +85,12 @@ class Statistics(Letter):
     #: The number of examples of each class. A withheld number is None.
     classes: dict[_Label, ExampleCount | None] = Field(default_factory=dict, max_length=MAX_CLASSES)
     columns: list[Column] = Field(default_factory=list, max_length=MAX_COLUMNS)
+    #: Whether the site would train the task, even if it refuses statistics.
+    has_task: bool = Field(False, exclude=True)
+
+    def headers(self) -> dict[str, int | str]:
+        """See ``Letter``."""
+        return {"has_task": 1} if self.has_task else {}
+
+    def _with_headers(self, headers: Mapping[str, int | str]) -> Self:
+        return self.model_copy(update={"has_task": "has_task" in headers})

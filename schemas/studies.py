@@ -13,13 +13,15 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, TypeAdapter, model_validator
 
+from fluffle.base.errors import UserError
 from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import CodeFiles, code_sha256
 from fluffle.schemas.experiment import Experiment
 from fluffle.schemas.fields import Strict
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.plan import Plan
-from fluffle.schemas.protection import keeps, promise_headers, promises_in
+from fluffle.schemas.protection import keeps, promise_headers, promises_in, value_of
+from fluffle.schemas.tables.columns import Columns, without_scales
 from fluffle.schemas.tables.participation import Resident
 
 MAX_FILES = 100
@@ -46,6 +48,8 @@ WITHDRAWN = "the site has withdrawn "
 REJECTED = "the site has rejected "
 #: A header of an update: an approval or a privacy budget limits how many more its site may send.
 RATIONED = "rationed"
+COLUMNS_KEY = "task.columns"
+_COLUMNS: TypeAdapter[Columns] = TypeAdapter(Columns)
 PACKAGE_LIST = TypeAdapter(tuple[str, ...])
 #: The keys of [aggregation] behind ``Plan.asks``. Approvals have always covered FedNova's number.
 _STRATEGY_KEYS = {
@@ -96,6 +100,18 @@ class Study(Strict):
     def code(self) -> CodeFiles:
         """The bytes of the files."""
         return {name: text.encode() for name, text in self.files.items()}
+
+    @property
+    def columns(self) -> Columns:
+        """The columns that the study declares. Raises: UserError if they cannot be read."""
+        if COLUMNS_KEY not in self.settings:
+            return ()
+        try:
+            return _COLUMNS.validate_python(value_of(self.settings[COLUMNS_KEY]))
+        except ValueError:
+            raise UserError(
+                "This release cannot read the study's columns. Install the organiser's release."
+            ) from None
 
     @property
     def modules(self) -> set[str]:
@@ -186,6 +202,9 @@ def site_settings(plan: Plan) -> dict[str, str]:
     settings = plan.model_dump(include=tables, exclude_defaults=True)  # JSON would lose inf
     settings["task"].pop("name", None)
     settings["aggregation"] = _STRATEGY_KEYS.get(plan.asks or "", {})
+    if plan.task.columns:
+        declared = without_scales(plan.task.columns)
+        settings["task"]["columns"] = [one.model_dump(exclude_defaults=True) for one in declared]
     if plan.update:
         settings["update"] = [step.model_dump() for step in plan.update]
     if plan.secure is not None:

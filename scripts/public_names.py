@@ -43,6 +43,7 @@ PARTS = {
         "csv_file": ("read_csv",),
         "parquet_file": ("read_parquet",),
         "data_frame": ("read_frame", "read_inputs", "Encoding"),
+        "study_table": ("StudyTable",),
         "npz_file": ("read_npz",),
         "image_folders": ("read_images",),
         "data_sets": ("load_data",),

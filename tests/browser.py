@@ -49,9 +49,9 @@ class Browser:
         entries = self._call(f"{self._session}/se/log", {"type": "browser"})
         return [entry["message"] for entry in entries]
 
-    def command(self, name: str, **parameters: Any) -> None:
+    def command(self, name: str, **parameters: Any) -> Any:
         """One of the browser's own, as Emulation.setEmulatedMedia."""
-        self._call(f"{self._session}/goog/cdp/execute", {"cmd": name, "params": parameters})
+        return self._call(f"{self._session}/goog/cdp/execute", {"cmd": name, "params": parameters})
 
     def screenshot(self) -> bytes:
         """What the window shows, as PNG."""

@@ -312,6 +312,7 @@ class Coordinator:
         if not reason.startswith(WITHDRAWN) or site not in self.admission.residents:
             return []
         self.buffer.forget(site)
+        self._site_means.forget(site, self.version)
         return [RecordDeparture(site)]
 
     def on_masks(self, masks: Masks, now: float) -> list[Effect]:

@@ -2,8 +2,9 @@
 
 Sites measure different versions at different times. A mean over only those that were quick would
 rise whenever a difficult site is late. So a version gets its mean when all sites have reached it,
-and every site that has ever shared is in the mean, with its newest result up to this version. A
-site that is more than ``LAG`` versions behind is not waited for. All sites have the same weight.
+and every site that has shared is in the mean, with its newest result up to this version. A
+site that is more than ``LAG`` versions behind is not waited for. All sites have the same weight. A
+site that withdraws leaves the mean.
 
 The mean of the sites' AUCs is not the AUC of all their examples, so it gets another name. The
 AUC of all examples is there only if every site in the mean has sent bins of its scores.
@@ -42,9 +43,19 @@ class SiteMeans:
         self._bins = checkpoint.site_bins
         #: The newest version that needs no mean any more.
         self._averaged = max((version for version, _ in checkpoint.evaluations), default=-1)
+        #: The version at which each site has withdrawn.
+        self._left: dict[str, int] = {}
+
+    def forget(self, site: str, version: int) -> None:
+        """Take a site out of the mean, until it measures this version or a later one."""
+        self._results.pop(site, None)
+        self._left[site] = version
 
     def add(self, site: str, evaluation: Evaluation) -> None:
         """Remember a site's result."""
+        if evaluation.version < self._left.get(site, 0):  # the withdrawal has overtaken it
+            return
+        self._left.pop(site, None)
         results = self._results.setdefault(site, {})
         results[evaluation.version] = evaluation.metrics
         if evaluation.auc_bins is not None:
@@ -94,7 +105,9 @@ class SiteMeans:
 
     def _reached_by_all(self, newest: int, trained: Mapping[str, int]) -> int:
         reached = [
-            max([trained.get(site, -1), *self._results.get(site, ())]) for site in self._sites
+            max([trained.get(site, -1), *self._results.get(site, ())])
+            for site in self._sites
+            if site not in self._left
         ]
         return min((version for version in reached if version >= newest - LAG), default=newest)
 

@@ -235,6 +235,18 @@ class LedgerReader:
         stored = json.loads(self.meta.get("departures", "{}"))
         return {int(version): sites for version, sites in stored.items()}
 
+    def withdrawn(self) -> set[str]:
+        """Returns the listed sites that have left the run, and have not trained since."""
+        left = {site: at for at, sites in sorted(self.departures().items()) for site in sites}
+        later = (
+            "SELECT 1 FROM updates WHERE version > ? AND base_version > ? AND client = ? LIMIT 1"
+        )
+        return {
+            site
+            for site, version in left.items()
+            if site in self.experiment.residents and not self.query(later, version, version, site)
+        }
+
     def cache_files(self) -> list[str]:
         """Returns the names of the files in which the strategy keeps arrays for each client."""
         return [name for (name,) in self.query("SELECT file FROM cache ORDER BY entry")]
@@ -285,6 +297,8 @@ class LedgerReader:
             for site in (self.experiment.residents if self.has_site_results() else ())
             if (results := self.site_results(site, checkpoint.version, REMEMBERED))
         }
+        for site in self.withdrawn():
+            checkpoint.site_results.pop(site, None)
         checkpoint.site_bins = bins_of(self._db, checkpoint.site_results)
         failed = self.query("SELECT DISTINCT client FROM failures WHERE client GLOB '*[^0-9]*'")
         checkpoint.failed_sites = [site for (site,) in failed if site not in checkpoint.residents]

@@ -25,12 +25,14 @@ from fluffle.base.durable import make_folders, replace_file
 from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import Tensors, UserError
+from fluffle.schemas.tables.columns import Columns, as_text, from_text
 from fluffle.schemas.tensors import model_groups
 
 _log = logging.getLogger(__name__)
 
 #: The folder in the new run's folder.
 ROLLBACK = "rollback"
+_COLUMNS = "columns.json"
 _ORIGIN = "origin.json"
 
 
@@ -74,6 +76,8 @@ def prepare(ledger: LedgerReader, version: int, before_sites: list[str], to: Pat
         origin = Origin(
             run_id=ledger.meta["run_id"], version=version, before_sites=before_sites, file=file
         )
+        if columns := ledger.experiment.task.columns:
+            replace_file(to / ROLLBACK / _COLUMNS, as_text(columns))
         replace_file(to / ROLLBACK / _ORIGIN, origin.model_dump_json(indent=1) + "\n")
 
 
@@ -90,6 +94,15 @@ def origin_of(folder: Path) -> Origin | None:
             f"{folder / ROLLBACK / _ORIGIN} is missing or damaged. Run fluffle rollback again, "
             "with another --out."
         ) from None
+
+
+def first_columns(folder: Path) -> Columns:
+    """Returns the columns with the scales that a rollback's weights expect. Raises: UserError."""
+    file = folder / ROLLBACK / _COLUMNS
+    try:
+        return from_text(file.read_bytes()) if file.exists() else ()
+    except (OSError, ValidationError):
+        raise UserError(f"{file} is damaged. Run fluffle rollback again.") from None
 
 
 def first_weights(run: RunContext) -> Tensors | None:

@@ -14,6 +14,7 @@ from fluffle.aggregator.strategies.balanced import BalancedParameters
 from fluffle.schemas import Experiment
 from fluffle.schemas.table import MayChange
 from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
+from fluffle.schemas.tables.columns import without_scales
 from fluffle.schemas.tables.data import VALIDATION
 from fluffle.schemas.tables.device_tables import is_path
 
@@ -71,6 +72,12 @@ def as_begun(experiment: Experiment, stored: Experiment, is_earlier: bool = Fals
         part = f"{share:.0%} of the examples" if share else "no examples"
         _log.info(f"this run still uses {part} for validation, as at its start")
         task = task.model_copy(update={"validation": share})
+    began_with = stored.task.columns or ()
+    # An aggregator that has waited for the lead may have found other scales than the first one.
+    if task.columns and without_scales(task.columns) == without_scales(began_with):
+        if task.columns != began_with:
+            _log.info("this run still scales its columns as at its start")
+        task = task.with_columns(began_with)
     table = aggregation_as_begun(experiment, stored, is_earlier)
     for key, given in experiment.aggregation:
         if (value := getattr(table, key, given)) != given:

@@ -3,18 +3,14 @@
 from functools import cached_property
 
 import numpy as np
-from patients import CLASSES, INPUTS, read_patients
 
-from fluffle import ArrayTask
+from fluffle import ArrayTask, StudyTable
 
 
 class Logistic(ArrayTask):
-    target: str  # the column to predict
-    classes = CLASSES
-
     @cached_property
     def parts(self):  # a patient stays on one side, whichever rows are added or deleted
-        return read_patients(self.data_dir / "patients.csv", self.target).split(test=0.4)
+        return StudyTable(self).read().split(test=0.4)
 
     def dataset(self):
         return self.parts[0].examples
@@ -23,7 +19,7 @@ class Logistic(ArrayTask):
         return self.parts[1].examples
 
     def weights(self):
-        return {"w": np.zeros(INPUTS, np.float32), "b": np.zeros(1, np.float32)}
+        return {"w": np.zeros(StudyTable(self).inputs, np.float32), "b": np.zeros(1, np.float32)}
 
     def train(self, weights, client, rng, state):
         x, y = self.dataset()

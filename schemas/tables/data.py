@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Self
 
 from pydantic import Field, model_validator
@@ -15,6 +16,7 @@ from fluffle.schemas.table import (
     PlanTable,
     Positive,
 )
+from fluffle.schemas.tables.columns import Columns, DeclaredColumn
 
 _Number = Annotated[int, Field(ge=1, le=2**31)]
 #: The default share of training examples for validation.
@@ -27,7 +29,7 @@ _SYNTHETIC = OnlyWith("name", ("synthetic-lr",))
 class TaskTable(PlanTable):
     """The task, and the number of simulated clients."""
 
-    newer = ("parameters", "validation", "synthetic_sizes", "stratify", "positive")
+    newer = ("parameters", "validation", "synthetic_sizes", "stratify", "positive", "columns")
 
     #: A task that comes with Fluffle, or FILE.py:Class beside the experiment file.
     name: str = "mnist-mlp"
@@ -66,6 +68,11 @@ class TaskTable(PlanTable):
     positive: Annotated[str, Field(max_length=200)] | int | bool | None = None
     #: Keyword arguments of your own task.
     parameters: KeywordArguments | None = None
+    columns: Columns | None = None
+
+    def with_columns(self, columns: Iterable[DeclaredColumn]) -> Self:
+        """Returns the table with other declared columns."""
+        return self.model_copy(update={"columns": tuple(columns)})
 
 
 _DIRICHLET = ("dirichlet", "dirichlet-by-class", "quantity")

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from fluffle.worker.files.data_sets import load_data, read_hub
     from fluffle.worker.files.images import read_images
     from fluffle.worker.files.inputs import read_inputs
+    from fluffle.worker.files.study_table import StudyTable
     from fluffle.worker.files.tables import read_csv, read_frame, read_parquet
     from fluffle.worker.language.task import language_task
     from fluffle.worker.metrics.kinds import over_all
@@ -51,7 +52,7 @@ __all__ += ["Halving", "Range", "Sweep", "SweepStopped", "baselines", "sweep"]
 __all__ += ["ArrayTask", "ClientData", "Examples", "StreamedTask", "Task", "keras_task"]
 __all__ += ["TorchTask", "language_task", "over_all", "torch_task"]
 __all__ += ["load_data", "read_csv", "read_hub", "read_images", "read_npz", "read_parquet"]
-__all__ += ["Encoding", "read_frame", "read_inputs"]
+__all__ += ["Encoding", "StudyTable", "read_frame", "read_inputs"]
 __all__ += ["After", "Algorithm", "ClientUpdate", "Phase", "Tensors", "Turn"]
 __all__ += ["Held", "Order", "Selection", "State", "Strategy", "Trigger"]
 __all__ += ["add_to_buffer", "buffered", "mean_of", "next_version", "with_model"]
@@ -84,6 +85,7 @@ _MODULES = {
     "fluffle.worker.files.arrays": ("read_npz",),
     "fluffle.worker.files.data_sets": ("load_data", "read_hub"),
     "fluffle.worker.files.images": ("read_images",),
+    "fluffle.worker.files.study_table": ("StudyTable",),
     "fluffle.worker.files.tables": ("read_csv", "read_frame", "read_parquet"),
     "fluffle.worker.files.inputs": ("read_inputs",),
     "fluffle.schemas.encoding": ("Encoding",),

@@ -161,4 +161,4 @@ def test_an_override_file_still_gives_the_services_a_task(tmp_path):
     (tmp_path / "override.yaml").write_text(json.dumps({"services": {"worker": mine}}))
     worker = services("compose.yaml", str(tmp_path / "override.yaml"))["worker"]
     assert (worker["image"], worker["environment"]["FLUFFLE_TASK"]) == ("fluffle:cpu", "/task")
-    assert "pull_policy" not in worker
+    assert worker["pull_policy"] == "never"

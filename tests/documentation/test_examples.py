@@ -45,13 +45,12 @@ RUN = {
     ("docs/results.md", "fluffle verify"): PAGES,
     ("docs/security.md", ""): SECURITY,  # all of them, in their order
     ("docs/simulate.md", "fluffle run experiments/stragglers.toml"): PAGES,  # both
-    ("docs/sites.md", "python experiments/make_sites.py"): SITES,
-    ("docs/sites.md", "fluffle broker users"): SITES,
-    ("docs/sites.md", "fluffle aggregator"): SITES,
-    ("docs/sites.md", "fluffle evaluator"): SITES,
-    ("docs/sites.md", "fluffle worker --broker amqp://"): SITES,
-    ("docs/sites.md", "rabbitmqctl clear_password"): SECURITY,
-    ("docs/sites.md", "fluffle verify"): SITES,
+    ("docs/organiser.md", "python experiments/make_sites.py"): SITES,
+    ("docs/organiser.md", "fluffle broker users"): SITES,
+    ("docs/organiser.md", "fluffle aggregator"): SITES,
+    ("docs/organiser.md", "fluffle evaluator"): SITES,
+    ("docs/organiser.md", "fluffle worker --broker amqp://"): SITES,
+    ("docs/organiser.md", "rabbitmqctl clear_password"): SECURITY,
     ("docs/studies.md", ""): "tests/integration/test_studies_page.py",  # all of them
     ("docs/troubleshooting.md", "fluffle doctor"): PAGES,
 }
@@ -87,15 +86,14 @@ NOT_RUN = {
     ("docs/results.md", "fluffle report"): "names a run of another day; " + PAGES,
     ("docs/secure-aggregation.md", "fluffle worker"): "tests/integration/test_helper_key.py",
     ("docs/secure-aggregation.md", "fluffle helper"): "tests/integration/test_secure.py",
-    ("docs/sites.md", "make wheel"): "tests/packaging builds the wheel",
-    ("docs/sites.md", "sha256sum"): "tests/packaging installs it without an index",
-    ("docs/sites.md", "pip download"): "tests/packaging installs it without an index",
-    ("docs/sites.md", "fluffle site invite"): "tests/integration/test_site_join.py",
+    ("docs/organiser.md", "make wheel"): "tests/packaging builds the wheel",
+    ("docs/sites.md", "sh dist"): "tests/integration/test_studies_page.py, once installed",
+    ("docs/sites.md", "ssh"): "needs another machine",
     ("docs/sites.md", "fluffle site init"): "tests/integration/test_site_join.py",
     ("docs/sites.md", "fluffle audit"): "tests/integration/test_site_join.py",
-    ("docs/sites.md", "fluffle site authority"): CERTIFICATE,
-    ("docs/sites.md", "fluffle site sign"): CERTIFICATE,
-    ("docs/sites.md", "fluffle site accept"): CERTIFICATE,
+    ("docs/organiser.md", "fluffle site authority"): CERTIFICATE,
+    ("docs/organiser.md", "fluffle site sign"): CERTIFICATE,
+    ("docs/organiser.md", "fluffle site accept"): CERTIFICATE,
     ("docs/troubleshooting.md", "fluffle broker users"): "tests/broker/test_users.py",
     ("docs/sweeps.md", ""): "tests/sweeps/test_sweep.py, on a task that takes no time",
 }
@@ -201,7 +199,7 @@ def check(words: list[str]) -> None:
         assert name in (ROOT / "compose.yaml").read_text()
         assert name != "EXPERIMENT" or value.startswith("my-") or (ROOT / value).is_file()
     program, rest = words[0], words[1:]
-    if program == "fluffle":
+    if program in ("fluffle", "dist/fluffle"):
         check_fluffle(rest)
     elif program == "make":
         assert re.search(rf"^{rest[0]}:", (ROOT / "Makefile").read_text(), re.M)

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import ast
+import json
 import shlex
 import subprocess
 import sys
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from fluffle.commands.init import KINDS
 from tests.docs import example
-from tests.integration.processes import Start, verified
+from tests.integration.processes import Start, verified, wait_until
 from tests.integration.test_errors import refused
 from tests.node import Node
 from tests.notebooks import execute
+from tests.sites.test_site import says
 
 PAGE = "docs/own-task.md"
 
@@ -106,14 +109,28 @@ def test_sites_run_as_their_readme_says(
     monkeypatch.chdir(tmp_path / "first")
     subprocess.run([sys.executable, "make_data.py"], check=True)
     monkeypatch.setenv("FLUFFLE_BROKER", server.url)
-    # When they type what the README says
-    *services, check = commands(Path("README.md"))
-    started = [start(*line) for line in services]
-    # Then the run comes to its end, and everybody leaves
-    for one in started:
-        assert one.wait() == 0, one.output
-    assert start(*check).wait() == 0
-    assert "accuracy on held-out examples: global model" in started[-1].output
+    who, _, host = urlsplit(server.url).netloc.rpartition("@")
+    monkeypatch.setenv("FLUFFLE_API", server.management_url.replace("://", f"://{who}@"))
+    # When they type what the README says, and approve by a command instead of the page
+    services = []
+    for line in commands(Path("README.md")):
+        words = [word.replace("localhost", host) for word in line if word != "&"]
+        if words[1] == "page":
+            site = words[2]
+            wait_until(lambda site=site: "waiting" in says("site", "studies", site), *services)
+            mapping = ["--mapping", "south.toml"] if site == "south" else []
+            study = says("site", "studies", site)[:12]
+            says("site", "approve", site, study, "--data", f"{site}.csv", *mapping)
+        elif line[-1] == "&":
+            services.append(start(*words))
+        elif words[0] == "aggregator":
+            for one in [start(*words), *services]:
+                assert one.wait() == 0, one.output
+        else:
+            report = says(*words)
+    # Then the run has come to its end, and has learned
+    assert "used: 10 of 20 trainings" in report
+    assert json.loads(says("status", "runs/sites", "--json"))["run"]["metrics"]["accuracy"] > 0.7
 
 
 @pytest.mark.nightly

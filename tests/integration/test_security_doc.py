@@ -20,7 +20,7 @@ from tests.node import Node
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(900)]
 
 DOC = Path(__file__).parents[2] / "docs" / "security.md"
-SITES = "docs/sites.md"
+SITES = "docs/organiser.md"
 HOST = "broker.example.org"
 
 

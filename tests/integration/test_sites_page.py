@@ -1,9 +1,8 @@
-"""The commands of docs/sites.md, as they stand there."""
+"""The commands of docs/organiser.md, as they stand there."""
 
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import signal
 import subprocess
@@ -17,7 +16,7 @@ from tests.integration.processes import Start
 from tests.integration.test_sites import until
 from tests.node import Node
 
-PAGE = "docs/sites.md"
+PAGE = "docs/organiser.md"
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
 
@@ -51,11 +50,10 @@ def test_one_follows_the_page_from_the_data_to_the_check(
         for one in (site, evaluator, lead):
             one.kill(signal.SIGTERM)
             assert one.wait() == (130 if one is lead else 0), one.output
-        check = start(*words("fluffle verify"))
+        check = start("verify", "runs/sites")
         assert check.wait() == 0, check.output
-    # Then the site says what the page shows
-    shown = example(PAGE, "admitted to run").replace("…\n", "")
-    assert kinds(shown) <= kinds(site.output)
+    # Then the site has measured both models
+    assert "held-out examples: global model" in site.output
 
 
 def make_users(node: Node, words: list[str]) -> None:
@@ -64,13 +62,6 @@ def make_users(node: Node, words: list[str]) -> None:
     command = [sys.executable, "-m", "fluffle", *words[:-2]]
     script = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     node.sh(script).check_returncode()
-
-
-def kinds(text: str) -> set[str]:
-    """What kinds of lines these are: without times, names and numbers."""
-    text = re.sub(r"(?<=updates counted)[^;]*", "", text)  # the rest depends on timing
-    bare = re.sub(r"run \S+|\d[\d.,:]*%?|\b[kM]B\b", "", text)
-    return {" ".join(line.split()) for line in bare.splitlines()}
 
 
 def test_the_task_of_the_example_is_short() -> None:

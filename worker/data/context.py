@@ -42,9 +42,14 @@ def reading(**changes: Any) -> Iterator[None]:
         _CONTEXT.reset(token)
 
 
+def lacks_files() -> bool:
+    """Returns whether the task runs at an organiser, who has none of the sites' files."""
+    return _CONTEXT.get().without_files
+
+
 def is_made_up(path: Path) -> bool:
     """Returns whether a reader must make up the rows of this file."""
-    return _CONTEXT.get().without_files and not path.exists()
+    return lacks_files() and not path.exists()
 
 
 def check_declared(what: str, example: str, given: object, source: object) -> None:
@@ -71,7 +76,8 @@ def check_may_learn(table: RawTable, source: object) -> None:
         raise UserError(
             f"{source}: all sites must have the same encoding, but the values of "
             f"{', '.join(arguments)} would come from this table alone. The organiser's fluffle "
-            "statistics prints them for all sites. Write them into the task file."
+            "statistics prints them for all sites. Write them into the task file, or declare "
+            "task.columns."
         )
     elif empty := table.without_values():
         raise UserError(

@@ -9,6 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import cycle, islice
 
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas.tables.columns import DeclaredColumn
 from fluffle.worker.data.raw_table import Rule
 from fluffle.worker.files.sheets import ColumnRequest, Sheet
 
@@ -30,3 +34,9 @@ def made_up_sheet(wanted: ColumnRequest, classes: Sequence[str], rules: Sequence
     cells |= {rule.column.name: rule.column.categories or _NUMBERS for rule in rules}
     columns = [pa.chunked_array([[*islice(cycle(one), _ROWS)]]) for one in cells.values()]
     return Sheet([*cells], columns, lambda row: f"row {row + 1}", has_only_examples=True)
+
+
+def made_up_values(column: DeclaredColumn) -> NDArray[np.float32]:
+    """Returns a declared column's extreme numbers, the places of its categories, or groups."""
+    values = column.range or range(len(column.categories or ()) or _ROWS)
+    return np.resize(np.array(values, np.float32), _ROWS)

@@ -44,7 +44,7 @@ def inputs_of(
 ) -> NDArray[np.float32]:
     """As ``read_inputs``. summaries: those of the training table, to warn of other units."""
     form = Format(delimiter, encoding, sheet, names)
-    wanted = _only(like.features, decimal)
+    wanted = only_features(like.features, decimal)
     usual = like.format or TableFormat()
     if isinstance(table, str | Path) and Path(table).suffix.lower() not in (".parquet", ".pq"):
         found = _of_text_or_workbook(Path(table), wanted, form, usual)
@@ -110,7 +110,8 @@ def _formats(usual: TableFormat) -> Iterator[Format]:
             yield form
 
 
-def _only(features: Sequence[str], decimal: str | None) -> ColumnRequest:
+def only_features(features: Sequence[str], decimal: str | None) -> ColumnRequest:
+    """Returns the request for a table without a target."""
     return ColumnRequest(
         target=(),
         client=None,

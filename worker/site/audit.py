@@ -55,8 +55,7 @@ class AuditLog:
         try:
             make_folders(path.parent)
             lost = _cut_short(path)
-            there = path.exists() or _head_of(path).exists()
-            self._count, self._head = verify(path) if there else (0, _FIRST)
+            self._count, self._head = verify(path) if has_begun(path) else (0, _FIRST)
             self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
             self._kept = os.open(_head_of(path), os.O_WRONLY | os.O_CREAT, 0o600)
             sync_folder(path.parent)
@@ -111,6 +110,11 @@ class AuditLog:
         """Close the log's files."""
         os.close(self._file)
         os.close(self._kept)
+
+
+def has_begun(path: Path) -> bool:
+    """Returns whether this log exists, or has existed."""
+    return path.exists() or _head_of(path).exists()
 
 
 def read(path: Path) -> Iterator[dict[str, Any]]:

@@ -56,11 +56,15 @@ class Comparison:
         """Returns the comparison for programs."""
         return asdict(self)
 
+    def rows(self) -> list[tuple[str, ...]]:
+        """Returns the heads of a table, and a row for each metric."""
+        heads = ("", "federated", "alone", "difference", "95 % interval", "")
+        return [heads, *(_row(name, one) for name, one in self.metrics.items())]
+
     def lines(self) -> Iterator[str]:
         """Yields the comparison for people."""
         yield f"Compared with a model that this site has trained alone, in {self.turns:,} turns:"
-        rows = [("", "federated", "alone", "difference", "95 % interval", "")]
-        rows += [_row(name, one) for name, one in self.metrics.items()]
+        rows = self.rows()
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         for row in rows:
             yield "  ".join(map(str.ljust, row, widths)).rstrip()

@@ -8,6 +8,7 @@ from fluffle.schemas import (
     GlobalModel,
     Plan,
 )
+from fluffle.schemas.tables.columns import scales_of
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.incoming import with_weights
@@ -16,6 +17,7 @@ from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.overlap import Overlap
 from fluffle.worker.site.run_record import run_record
 from fluffle.worker.site.task_choice import TaskChoice
+from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import LocalTrainer
 
@@ -47,6 +49,8 @@ class SiteContext:
         self.trainers = PerPlan(make_trainer)
         self._open_task = open_task
         self._counted_bytes = 0
+        #: The means and deviations with which each run has begun.
+        self._scales = {e["run_id"]: e["scales"] for e in gate.recorded("run") if "scales" in e}
 
     def with_weights(self, model: GlobalModel) -> GlobalModel | None:
         """Returns this model or a newer one of its run, with weights; None if there is none."""
@@ -62,6 +66,9 @@ class SiteContext:
     def choose_task(self, plan: Plan) -> None:
         """Raises: OtherTask if the site must not train this task; UserError."""
         choice = self.task_choice.choose(plan)
+        scales = scales_of(plan.task.columns)
+        if choice and scales and self._scales.setdefault(choice.run.run_id, scales) != scales:
+            raise OtherTask("the run has changed the means or deviations of its columns")
         if choice != self.gate.choice:
             self.gate.choice = choice
             self.tasks.clear()

@@ -148,6 +148,8 @@ class Gate:
         self._newest: Envelope | None = None
         self._logged: deque[str] = deque(maxlen=_MODELS)
         self._said = ""
+        #: Why the policy has let the site wait, at the last look for a model.
+        self.why_closed = ""
         logged_policy = None
         for entry in audit.entries() if audit is not None else ():
             self._date_by(entry["at"])
@@ -229,7 +231,7 @@ class Gate:
         timeout_s: float,
     ) -> Envelope | None:
         self._refresh()
-        closed = self._closed()
+        closed = self.why_closed = self._closed()
         if closed:
             self._say(f"{closed}; waiting")
             time.sleep(timeout_s)
@@ -349,16 +351,18 @@ class Gate:
         """Whether the policy's hours and bytes allow sending a letter now."""
         return not (self._shut() or self._no_bytes_left())
 
-    def send_letter(self, letter: Letter, is_allowed: Callable[[], bool] = lambda: True) -> bool:
+    def send_letter(
+        self, letter: Letter, is_allowed: Callable[[], bool] = lambda: True, **more: object
+    ) -> bool:
         """Send a letter if the policy's hours and budgets allow it; returns whether it was sent.
         The audit log gets its whole content. Raises: UserError if the letter is too large.
 
         is_allowed: asked, in any thread, before each attempt. The policy must be the same as when
-        the caller read it, too.
+        the caller read it, too. more: further fields for the audit log.
         """
         assert self._letterbox is not None, "letters answer letters"
         envelope = Envelope.of_letter(letter)
-        about = _about_letter(envelope)
+        about = _about_letter(envelope) | more
         changes = self.policy_changes
         self._refresh()
         outdated = "" if changes == self.policy_changes else "the policy has changed meanwhile"

@@ -29,6 +29,7 @@ class Decided(Enum):
 INPUTS = {
     name: decided
     for decided, names in {
+        # In plan.task, a run chooses the columns' scales once, within the approved ranges.
         Decided.BY_APPROVAL: """
             plan.task plan.partition plan.training plan.weights plan.update plan.asks
             secure.helper_key secure.min_clients secure.max_weight secure.signed

@@ -20,6 +20,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
+
 from fluffle.base.durable import make_folders, replace_file, sync_file
 from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
@@ -192,6 +194,12 @@ class KeptModel:
         if stem != _BEST:
             task._fluffle_save(model, self.folder)
         return file
+
+
+def stored_report(folder: Path) -> tuple[dict[str, Any], Comparison | None]:
+    """Returns the facts in a run's folder, and their comparison. Raises: OSError, ValueError."""
+    report = json.loads((folder / _REPORT).read_bytes())
+    return report, TypeAdapter(Comparison | None).validate_python(report.get(_ALONE))
 
 
 def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:

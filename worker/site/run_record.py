@@ -17,6 +17,7 @@ from fluffle.plugins.user_code import file_of
 from fluffle.schemas import Plan
 from fluffle.schemas.provenance import DataDescription
 from fluffle.schemas.studies import site_settings
+from fluffle.schemas.tables.columns import scales_of
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.task_choice import Choice
 from fluffle.worker.tasks.description import describe
@@ -31,6 +32,7 @@ MAX_READ_BYTES = 1024 * MIB
 
 def run_record(plan: Plan, choice: Choice, task: Task, policy: SitePolicy) -> dict[str, object]:
     """Returns the fields of the log's line ``run``. It has no examples. Raises: UserError."""
+    mapping = task._fluffle_mapping
     file = file_of(type(task))
     name = plan.task.name if choice.run.sha256 else f"{file.name}:Task"
     files = task_files(name, file, own_first=choice.approval is not None)
@@ -43,6 +45,8 @@ def run_record(plan: Plan, choice: Choice, task: Task, policy: SitePolicy) -> di
         "task_sha256": code_sha256(files),
         "code": hashes_of(files),
         "settings": site_settings(plan),
+        **({"scales": scales_of(plan.task.columns)} if plan.task.columns else {}),
+        **({"mapping": mapping.model_dump(exclude_defaults=True)} if mapping else {}),
         **policy.record(),
         "data": str(task.data_dir),
         "data_sha256": fingerprint(task.data_dir),

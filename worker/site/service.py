@@ -79,6 +79,7 @@ _LIST_COMES_S = 30.0
 _BEST_COMES_S = 90.0
 #: The secret of sites that have no file for it.
 _SECRET = os.urandom(32)
+_IDLE = "waits for a run"
 _CANNOT_LOAD = "the site cannot read its data or its task; the site's log has the details"
 
 
@@ -152,6 +153,13 @@ class ResidentService(Service):
         #: The reason why the run does not admit this site yet, and the time when the site stops
         #: waiting.
         self._outside: tuple[str, float] | None = None
+        self._activity = _IDLE
+
+    @property
+    def activity(self) -> str:
+        """What the site does now, as the end of a sentence. For any thread."""
+        closed = self._gate.why_closed
+        return f"waits, because {closed}" if closed else self._activity
 
     @reading(at_site=True)
     def _watch_models(self) -> None:
@@ -255,9 +263,12 @@ class ResidentService(Service):
         self._refuse(f"run {model.run.run_id}: {why}", waits=True)
 
     def _contribute(self, part: Participation, model: GlobalModel) -> None:
+        self._activity = f"trains version {model.version} of run {model.run.run_id}"
         try:
             if not part.contribute(model, self._accepts_task):
                 self._unanswered = model
+            if self._part is part:
+                self._activity = f"waits for version {model.version + 1} of run {model.run.run_id}"
         except CannotLoad as error:
             self._refuse(describe(error))
         except Recalled:
@@ -336,6 +347,7 @@ class ResidentService(Service):
     def _refuse(self, why: str, waits: bool = False) -> None:
         if not (self._stay or waits):
             raise UserError(why)
+        self._activity = f"takes no part: {why.rstrip('.')}"
         if why != self._refused:
             self._refused = why
             _log.warning(
@@ -351,6 +363,7 @@ class ResidentService(Service):
     def _begin(self, model: GlobalModel) -> Participation:
         self._sum_up()
         self._part = Participation(self._site, model.run.run_id, self._stay, self._on_turn)
+        self._activity = f"takes part in run {model.run.run_id}"
         _log.info(f"admitted to run {model.run.run_id}")
         if describes_devices(model.plan):
             _log.info(
@@ -374,6 +387,7 @@ class ResidentService(Service):
         headers = self._gate.last_model.headers if self._gate.last_model else {}
         if self._final != (model.run.run_id, model.version):
             self._final = model.run.run_id, model.version
+            self._activity = f"measures the last version of run {model.run.run_id}"
             keep_last_version(self._site, model, self._models_folder, part)
         if self._models_folder and isinstance(best := headers.get(BEST_VERSION), int):
             keep_best_version(self._site, model, best, self._models_folder)
@@ -387,6 +401,7 @@ class ResidentService(Service):
         self._awaits_best = None
         self._site.drop_task()
         self._site.overlap.forget_examples()
+        self._activity = _IDLE
         if self._part_in(model) is None:
             return False
         self._leave()

@@ -33,7 +33,11 @@ def answer_request(
         _log.info("ignored a request for statistics, because the organiser no longer waits")
         return
     decisions = tasks.decisions_stamp()
+    choice = None
     try:
+        # A run with declared columns waits for approvals, also at sites that share no statistics.
+        if gate.policy.statistics or request.plan.task.columns:
+            choice = tasks.choose(request.plan_with_task())
         answer = _statistics(request, gate, tasks, secret)
     except (Withheld, OtherTask) as why:
         _log.warning(f"the organiser asked for statistics, and gets none: {why}")
@@ -42,10 +46,10 @@ def answer_request(
         _log.warning(f"statistics cannot be computed: {describe(contained(error))}")
         refusal = "the site cannot read its data or its task; the site's log has the details"
         answer = Statistics(request_id=request.request_id, refusal=refusal)
-    if (
-        gate.send_letter(answer, lambda: tasks.decisions_stamp() == decisions)
-        and not answer.refusal
-    ):
+    answer = answer.model_copy(update={"has_task": choice is not None})
+    mark = {"study": choice.approval.study} if choice and choice.approval else {}
+    is_sent = gate.send_letter(answer, lambda: tasks.decisions_stamp() == decisions, **mark)
+    if is_sent and not answer.refusal:
         _log.info(f"sent statistics of {answer.examples:,} examples; the audit log has them")
 
 
@@ -57,7 +61,6 @@ def _statistics(
         raise Withheld("the site's policy has no [statistics]")
     plan = request.plan_with_task()
     try:
-        tasks.choose(plan)
         unfinished: list[RawTable] = []
         with reading(unfinished=unfinished):
             task = open_data(tasks.own_plan(plan))

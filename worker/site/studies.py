@@ -30,6 +30,7 @@ from fluffle.base.durable import make_folders, replace_file
 from fluffle.base.errors import printable
 from fluffle.base.outputs import trying_to
 from fluffle.schemas import UserError
+from fluffle.schemas.mapping import TableMapping
 from fluffle.schemas.studies import MAX_REASON, PACKAGE_LIST, Sha256, Standing, State, Study
 from fluffle.worker.tasks.same_task import SHORT
 
@@ -52,11 +53,13 @@ class Decision(Standing):
     """A person's decision about a study."""
 
     study: Sha256
-    #: Seconds since 1970, and the person's user on this machine.
+    #: Seconds since 1970, and the person: the name that was given, and the user on this machine.
     decided_at: float
     by: str
     #: For an approval: the file or folder that the study's task reads.
     data: str = ""
+    #: For an approval: how these data become the study's columns.
+    mapping: TableMapping | None = None
     #: For an approval: how many results may leave. None: any number, as in approvals of 0.3.0.
     trainings: int | None = None
     evaluations: int | None = None
@@ -161,7 +164,9 @@ class Studies:
         state: State,
         *,
         data: str = "",
+        mapping: TableMapping | None = None,
         reason: str = "",
+        person: str = "",
         trainings: int | None = None,
         evaluations: int | None = None,
     ) -> None:
@@ -177,7 +182,8 @@ class Studies:
             state=state,
             reason=printable(reason, MAX_REASON),
             decided_at=time.time(),
-            by=_user(),
+            by=f"{printable(person, 100)} (user {_user()})" if person else _user(),
+            mapping=mapping,
             data=data,
             trainings=trainings,
             evaluations=evaluations,

@@ -18,12 +18,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from fluffle.base.errors import printable
+from fluffle.base.errors import needs, printable
 from fluffle.base.outputs import trying_to
 from fluffle.plugins.user_code import bytes_of, forget_all, place_of
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.mapping import TableMapping
 from fluffle.schemas.run_task import RunTask
+from fluffle.schemas.studies import REJECTED, WITHDRAWN
 from fluffle.worker.site.inputs import own_plan
+from fluffle.worker.site.mapping_file import read_mapping
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.studies import Decision, KeptStudy, Studies
 from fluffle.worker.site.study_imports import StudyImports
@@ -92,7 +95,7 @@ class TaskChoice:
         self._basis = None
         related = self._related(plan)
         if decided := _last_decided(plan, related):
-            self._use_study(plan.run, decided)
+            self._use_study(plan, plan.run, decided)
         elif not self._has_chosen(plan.run, None):
             self._use_own(plan, plan.run, related)
         self._basis = basis
@@ -144,14 +147,15 @@ class TaskChoice:
         kept = self._studies.all() if self._studies else []
         return [one for one in kept if one.study.has_task_of(plan)]
 
-    def _use_study(self, run: RunTask, kept: KeptStudy) -> None:
+    def _use_study(self, plan: Plan, run: RunTask, kept: KeptStudy) -> None:
         assert self._studies is not None
         assert kept.decision is not None
         if kept.state != "approved":
             self.forget()
-            raise OtherTask(f"the site has {kept.state} the {kept}")
+            raise OtherTask(f"{WITHDRAWN if kept.state == 'withdrawn' else REJECTED}the {kept}")
         if not self._has_chosen(run, kept.decision):
             self.forget()
+            _use_table(plan, Path(kept.decision.data), kept.decision.mapping)
             task = self._studies.unpack(kept)
             self._imports = StudyImports(place_of(task, Path())[0].parent, kept.study.modules)
             sha256 = self._load(task, Path(kept.decision.data))
@@ -171,6 +175,8 @@ class TaskChoice:
             if related:
                 raise OtherTask(_not_approved(plan, related)) from None
             raise
+        if plan.task.columns and self._studies and self._own_data:
+            _use_table(plan, self._own_data, read_mapping(self._studies.site_folder))
         sha256 = "" if self._own_task is None else self._load(self._own_task, self._own_data)
         self._choice = Choice(run, None, sha256)
 
@@ -180,6 +186,8 @@ class TaskChoice:
         self._basis = None
         self._is_fresh = False
         registry.forget()
+        if self._studies is not None:
+            registry.use_mapping(None)
         if self._imports is not None:
             self._imports.close()
             self._imports = None
@@ -197,6 +205,22 @@ class TaskChoice:
             forget_all(file.parent)  # or the next study would import this one's modules
             raise
         return sha256
+
+
+def _use_table(plan: Plan, data: Path, mapping: TableMapping | None) -> None:
+    """Raises: OtherTask if today's export does not fit the run's columns; UserError."""
+    registry.use_mapping(mapping)
+    if not plan.task.columns:
+        return
+    with needs("data", "reading tables needs pyarrow"):
+        from fluffle.worker.files.fit import fit_of
+    fit = fit_of(data, plan.task.columns, mapping)
+    try:
+        fit.check()
+    except UserError as error:  # its text has cells, which stay at the site
+        _log.warning(str(error), extra={"kind": "misfit"})
+        names = printable(", ".join(fit.misfits), 200)
+        raise OtherTask(f"the site's table does not fit the study in {names}") from None
 
 
 def _last_decided(plan: Plan, related: list[KeptStudy]) -> KeptStudy | None:

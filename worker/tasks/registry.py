@@ -27,6 +27,7 @@ from fluffle.plugins import user_code
 from fluffle.plugins.registry import FOLDER, TASK, blamed, restored, source_of
 from fluffle.plugins.task_code import is_in_file, task_files
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.mapping import TableMapping
 from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.data.context import reading
@@ -69,6 +70,8 @@ _MAX_LABELS = 20
 _LOCK = threading.Lock()
 #: This process's ``--task`` and ``--data``. ``--task`` replaces the task that a plan names.
 _told: tuple[str | None, Path | None] = (None, None)
+#: How a site's data become the columns that a run declares.
+_mapping: TableMapping | None = None
 #: Whether a run has used the users' modules since ``use`` or ``forget``.
 _has_served = False
 
@@ -95,6 +98,12 @@ def use(task: str | None = None, data: Path | None = None) -> None:
             _load.cache_clear()
         _told = (task, data)
         _has_served = False
+
+
+def use_mapping(mapping: TableMapping | None) -> None:
+    """Set the site's mapping for the tasks that are loaded later."""
+    global _mapping
+    _mapping = mapping
 
 
 def forget() -> None:
@@ -153,6 +162,9 @@ def open_data(plan: Plan) -> Task:
         )
     with reading(among_sites=True):
         task = load_task(plan)
+        if plan.task.columns:  # a task that ignores them would also ignore the site's mapping
+            with users_code(task):
+                examples_of(task, "dataset")
         if isinstance(task, ArrayTask):  # an ArrayTask reads its data itself
             return task
         with users_code(task):
@@ -197,7 +209,10 @@ def load_task(plan: Plan, is_shared: bool = True) -> Task:
         data = _told[1] or plan.data
         rules = rules_in_use(), None if kind in TASKS.values() else plan.run
         load = _load if is_shared else _load.__wrapped__
-        return load(kind, plan.task, plan.partition, plan.task_seed, plan.code, data, rules)
+        table = plan.task
+        if table.columns and plan.residents:  # among sites, nobody scales by an own table
+            table = table.with_columns(column.completed() for column in table.columns)
+        return load(kind, table, plan.partition, plan.task_seed, plan.code, data, rules)
 
 
 def local_task(name: str) -> str | None:
@@ -253,6 +268,7 @@ def _load(
         JOURNAL.log_lines()
     task.validation_share = table.validation or 0.0
     task._fluffle_stratify = table.stratify
+    task._fluffle_mapping = _mapping
     task._fluffle_positive = table.positive
     file = user_code.file_of(kind)
     task.data_dir = data or (file.parent if file.exists() else Path.cwd())

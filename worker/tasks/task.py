@@ -17,6 +17,8 @@ from numpy.typing import NDArray
 from fluffle.base.errors import printable
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
+from fluffle.schemas.mapping import TableMapping
+from fluffle.schemas.tables.columns import Columns
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.aliases import LossOrMetric, Nested
 from fluffle.worker.data.alignment import aligned, description_of, has_names
@@ -103,6 +105,10 @@ class Task(ABC):
     #: The keys task.stratify and task.positive.
     _fluffle_stratify: bool | None = None
     _fluffle_positive: str | int | None = None
+    #: For ``StudyTable``: the key task.columns, the site's mapping, and whether both were used.
+    _fluffle_columns: Columns | None = None
+    _fluffle_mapping: TableMapping | None = None
+    _fluffle_has_read_table = False
     #: The group of each example of ``dataset()``, for data that cannot carry their groups.
     _fluffle_groups: ClassVar[Any] = None
 
@@ -125,6 +131,9 @@ class Task(ABC):
         task.clients = table.clients
         task.partition = partition
         task.seed = seed
+        task._fluffle_columns = table.columns
+        if table.columns and cls.classes is None:
+            task.classes = next(one.categories for one in table.columns if one.role == "target")
         given = {"clients": table.clients, "partition": partition, "seed": seed}
         own = table.parameters or {}
         signature = inspect.signature(task.__init__)  # type: ignore[misc]
@@ -438,6 +447,11 @@ def _given(task: Task, part: str) -> Examples:
 
 def _asked(task: Task, part: str) -> Examples:
     found: Any = task._returned(part)
+    if part == "dataset" and task._fluffle_columns and not task._fluffle_has_read_table:
+        raise UserError(
+            "the experiment has task.columns, but dataset() does not use them. Read the table with "
+            "fluffle.StudyTable(self).read(), or remove task.columns."
+        )
     if isinstance(found, ClientData):
         found = found.examples
     if are_batches(found):

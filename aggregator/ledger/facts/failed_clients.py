@@ -22,8 +22,11 @@ class FailedClient:
     reason: str = ""
 
 
-def failed_clients(ledger: LedgerReader) -> list[FailedClient]:
-    """Returns these clients. Those that have failed most often come first."""
+def failed_clients(ledger: LedgerReader, only_unsolved: bool = False) -> list[FailedClient]:
+    """Returns these clients. Those that have failed most often come first.
+
+    only_unsolved: leave out the failures of a site after which it has trained a newer version.
+    """
     run_id = ledger.meta["run_id"]
     # Making version 0 is the work of a worker, although its turn names a client.
     of_version_0 = assignment_id(run_id, INITIALISE, "0")
@@ -42,8 +45,21 @@ def failed_clients(ledger: LedgerReader) -> list[FailedClient]:
         if (client := client_of(run_id, update_id)) is not None:
             events.append((at, client, times, f"rejected as {reason}: {REASONS[reason]}"))
     by_name: dict[str, FailedClient] = {}
-    for _, client, times, reason in sorted(events):
+    trained_at = _trained_at(ledger) if only_unsolved else {}
+    for at, client, times, reason in sorted(events):
+        if at < trained_at.get(client, at):
+            continue
         entry = by_name.setdefault(client, FailedClient(one_line(client)))
         entry.times += int(times)
         entry.reason = one_line(reason)
     return sorted(by_name.values(), key=lambda e: (-e.times, len(e.client), e.client))
+
+
+def _trained_at(ledger: LedgerReader) -> dict[str, float]:
+    """Returns for each site the time of the newest version from which it has a usable update."""
+    return dict(
+        ledger.query(
+            "SELECT client, MAX(made_at) FROM updates u JOIN versions v"
+            " ON v.version = u.base_version WHERE client GLOB '*[^0-9]*' GROUP BY 1"
+        )
+    )

@@ -39,6 +39,13 @@ class Site:
     held_out: int = 0
     #: If the model is much worse at this site than at the others: a sentence that says so.
     far: str = ""
+    #: Whether the site has withdrawn. Its metrics are then in no mean.
+    withdrawn: bool = False
+
+    @property
+    def label(self) -> str:
+        """The site's name in a table."""
+        return f"{self.name} (withdrawn)" if self.withdrawn else self.name
 
 
 def sites(ledger: LedgerReader) -> list[Site]:
@@ -73,6 +80,8 @@ def sites(ledger: LedgerReader) -> list[Site]:
             site.rejected += int(times)
             site.reasons[reason] = int(times)
             _seen(site, at)
+    for name in ledger.withdrawn():
+        found[name].withdrawn = True
     if ledger.has_site_results():
         _add_results(ledger, found)
     return list(found.values())

@@ -71,6 +71,8 @@ def aggregator(
     from fluffle.results.run_folders import check_folder, read_summary
     from fluffle.runner.initial_weights import check_began_with, initial_weights
     from fluffle.schemas import transforms
+    from fluffle.sites.proposals import propose_to_late_sites
+    from fluffle.sites.scales import with_scales
     from fluffle.worker.tasks.registry import check_name
 
     experiment, code = load_source(file, settings or [], os.environ)
@@ -113,6 +115,9 @@ def aggregator(
         port = broker.aggregator(out)
         ready.waits = port.waits
         warn_if_too_short(experiment, port)
+        if experiment.residents and experiment.identity == "broker":  # letters need sites' users
+            propose_to_late_sites(experiment, url, federation)
+            run = replace(run, experiment=with_scales(run, url, federation))
         replica = Replica(out, port.log) if replicate else None
         run = replace(run, tracing=tracing)
         service = AggregatorService(run, port, replica=replica, observers=[metrics])

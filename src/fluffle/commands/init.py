@@ -21,7 +21,14 @@ KINDS = {
     "pytorch": (*_TASK, "requirements.txt"),
     "sklearn": (*_TASK, "requirements.txt"),
     "language": ("my_task.py", "chats.jsonl", "experiment.toml", "README.md", "requirements.txt"),
-    "site": ("my_site.py", "make_data.py", "experiment.toml", "README.md"),
+    "site": (
+        "my_site.py",
+        "make_data.py",
+        "experiment.toml",
+        "policy.toml",
+        "south.toml",
+        "README.md",
+    ),
     "notebook": ("first.ipynb", "README.md"),
     "strategy": ("my_strategy.py", "experiment.toml", "README.md"),
 }
@@ -35,7 +42,7 @@ def init(
 
     folder: A new or empty folder.
     kind: keras, pytorch or sklearn: your own task; language: fine-tune a language model;
-        site: a site with its own data; notebook; strategy: your own strategy.
+        site: a study of sites' tables; notebook; strategy: your own strategy.
     """
     for path in write_start(folder, kind):
         typer.echo(path)

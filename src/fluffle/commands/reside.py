@@ -24,6 +24,7 @@ from fluffle.monitor.metrics import WorkerMetrics
 from fluffle.monitor.transfer_bar import transfer_bar
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, UserError
+from fluffle.sites.activity import Activity, showing
 from fluffle.sites.folder import SECRET
 from fluffle.worker.engines.hardware import say_device, take_card
 from fluffle.worker.engines.interface import ENGINE
@@ -37,6 +38,8 @@ from fluffle.worker.site.studies import Studies
 from fluffle.worker.tasks.registry import class_in_file
 
 _log = logging.getLogger(__name__)
+
+_CONNECTING = Activity(False, "tries to reach the organiser's broker")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,11 +101,12 @@ def reside(
         configure(1)
         if site.task or not site.folder:  # a study may need another library
             import_keras_ahead(site.task)
-        port = _first_connection(broker, site)
+        records = site.records or site.folder
+        with showing(records, lambda: _CONNECTING):
+            port = _first_connection(broker, site)
         ready.waits = port.waits
         gate = gated(port)
         metrics = WorkerMetrics(registry, 1)
-        records = site.records or site.folder
         service = ResidentService(
             gate,
             site.client,
@@ -114,7 +118,11 @@ def reside(
             on_model=metrics.on_model,
             on_turn=metrics.on_turn,
         )
-        with transfer_bar(port.progress):
+
+        def activity() -> Activity:
+            return _CONNECTING if port.waits() else Activity(True, service.activity)
+
+        with transfer_bar(port.progress), showing(records, activity):
             serve(service, gate.close, site.parent, on_stop)
 
 

@@ -116,9 +116,8 @@ def invite(
     Invitation(name, named, federation, words[name], authority, begin, certificate).write(file)
     if redraw and passwords is not None:
         typer.echo(
-            f"{name} has a new password, which {file} contains. Copy the password into the site's "
-            "folder, to the file 'password'. A running site then uses the new password without a "
-            "restart.",
+            f"{name} has a new password, which {file} contains. Send it over a secure channel. The "
+            "site runs fluffle site init with it and its folder, and needs no restart.",
             err=True,
         )
         return
@@ -137,7 +136,7 @@ def init(
     service: Annotated[str, typer.Option(metavar="compose|systemd|kubernetes")] = "",
 ) -> None:
     """Create a site's folder from an invitation: settings, a policy to edit, and a password or
-    key. If the folder has this site already, add the invitation's federation to it.
+    key. If the folder has this site already, take the invitation's new password or federation.
 
     invitation: The file from the organiser.
     service: Also write files for a service that keeps the site running, even after a restart of the
@@ -148,7 +147,11 @@ def init(
     data = data_in(service) if service else ""
     invited = Invitation.read(invitation)
     if (folder / SITE).exists() and not service:
-        SiteFolder.read(folder).add(invited)
+        site = SiteFolder.read(folder)
+        if site.renew(invited):
+            typer.echo(f"{site.name} has its new password. A running site needs no restart.")
+            return
+        site.add(invited)
         typer.echo(
             f"{invited.name} now also takes part in the federation {invited.federation}, with the "
             "studies that it approves there. A running site needs no restart. The site keeps its "
@@ -170,7 +173,8 @@ def init(
         typer.echo(
             f"{site.name}: write into {folder / POLICY} what may leave the site. Then:\n"
             f"  to try the connection, run fluffle site check {folder} --connection\n"
-            f"  to receive studies, run fluffle site join {folder}\n"
+            f"  to receive studies, run fluffle site join {folder} --stay\n"
+            f"  to decide about them in a browser, run fluffle site page {folder}\n"
             f"  or, if you have a task's file, write its path and that of the data into "
             f"{folder / SITE}, and run fluffle site check {folder}"
         )
@@ -311,14 +315,17 @@ def _train_once(
     site: SiteFolder, policy: SitePolicy, experiment: Path | None, study: str, federation: str
 ) -> Trial:
     from fluffle.schemas.masking import signer_key
+    from fluffle.sites.decisions import studies_of
     from fluffle.sites.trial import dry_run
+    from fluffle.worker.site.mapping_file import read_mapping
     from fluffle.worker.site.study_imports import StudyImports
+    from fluffle.worker.tasks.registry import use_mapping
 
     folder = site.folder
     approved = None
     if study:
         site, approved = site_studies.with_study(site, study, federation)
-    elif not site.task and site_studies.has_studies(site):
+    elif not site.task and studies_of(site):
         raise UserError(
             f"To check an approved study, add --study HASH; fluffle site studies {folder} lists "
             f"the hashes. To check a task's file instead, name it in {folder / SITE}."
@@ -333,6 +340,8 @@ def _train_once(
     code = Path(site.task.rpartition(":")[0]).parent
     with closing(StudyImports(code, approved.study.modules if approved else ())):
         options.use_task(site.task, Path(site.data) if site.data else None, 1)
+        decision = approved.decision if approved else None
+        use_mapping(decision.mapping if decision else read_mapping(folder))
         return dry_run(site, policy, experiment, approved)
 
 
@@ -398,10 +407,12 @@ def leave(folder: Folder) -> None:
 
 
 for command in (
+    site_studies.page,
     site_studies.studies,
     site_studies.approve,
     site_studies.reject,
     site_studies.withdraw,
+    site_studies.report,
 ):
     app.command(cls=options.Command)(command)
 

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluffle.base.errors import UserError, printable
+from fluffle.base.errors import UserError, needs, printable
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
-from fluffle.sites.container import Container
-from fluffle.sites.folder import AUDIT, POLICY, SiteFolder, write_file
+from fluffle.sites.folder import SiteFolder, write_file
 
 if TYPE_CHECKING:
-    from fluffle.sites.review import Review
-    from fluffle.worker.site.studies import KeptStudy, Studies
-    from fluffle.worker.site.usage import Usage
+    from fluffle.sites.decisions import SiteStudy
+    from fluffle.worker.site.studies import KeptStudy
 
 Folder = Annotated[Path, typer.Argument(help="The site's folder.")]
 _HASH = "The study's hash, or at least its first 12 digits."
@@ -26,6 +25,27 @@ Hash = Annotated[str, typer.Argument(metavar="HASH", help=_HASH)]
 Reason = Annotated[str, typer.Option(help="A text for the organiser.")]
 Federation = Annotated[str, typer.Option(help="Only if several federations have the same study.")]
 Amount = Annotated[int | None, typer.Option(min=0)]
+Person = Annotated[str, typer.Option(metavar="NAME", help="Who decides, for the audit log.")]
+_MAPPING = "The site's own names, codes and units. Default: mapping.toml in the site's folder."
+MappingFile = Annotated[Path | None, typer.Option(metavar="FILE", help=_MAPPING)]
+
+
+def page(folder: Folder, port: Annotated[int, typer.Option(min=0, max=65535)] = 8090) -> None:
+    """Serve the site's page, on which people decide about studies and see what has left.
+
+    Only this machine can open the page, and only with the printed link.
+
+    port: The port on this machine. 0: any free port.
+    """
+    with needs("watch", "The page needs {}"):
+        from fluffle.sites.page.server import SiteServer
+
+    site = SiteFolder.read(folder)
+    server = SiteServer(folder, port)
+    typer.echo(f"Open the page of {site.name} at {server.link}")
+    typer.echo("Whoever has this link can approve code. Ctrl-C stops the page, not the site.")
+    signal.signal(signal.SIGTERM, lambda *_: server.end())
+    server.serve()
 
 
 def studies(
@@ -34,39 +54,38 @@ def studies(
     json: options.OneObject = False,
     html: Annotated[Path | None, typer.Option(metavar="FILE")] = None,
     federation: Federation = "",
+    data: Path | None = None,
+    mapping: MappingFile = None,
 ) -> None:
     """List the studies that the organiser has proposed. With a hash, show all that an approval
     covers, and what the organiser may still change. No code is executed.
 
     html: Write the study to this file, as a page to print and sign.
+    data: Show instead whether this table fits the study's columns.
     """
     from fluffle.base.outputs import may_replace
-    from fluffle.worker.tasks.same_task import SHORT
+    from fluffle.sites.decisions import studies_of
 
     if html is not None and (json or not study):
         raise UserError("--html writes one study. Give its hash, and leave out --json.")
+    if (data or mapping) and (json or html or not (study and data)):
+        raise UserError("To check a table, give a hash and --data, without --json and --html.")
     site = SiteFolder.read(folder)
-    found = [_find(site, study, federation)] if study else _all(site, federation)
+    found = [_find(folder, study, federation)] if study else studies_of(site, federation)
     if json:
         print_json({"studies": [_as_json(one) for one in found]})
     elif html is not None:
         may_replace(html, [".html"], "--html")
-        write_file(html, _review_with_changes(site, found[0]).page())
+        write_file(html, found[0].review().page())
         typer.echo(f"{html}: open it in a browser, and print it")
+    elif data is not None:
+        _print_fit(found[0], data, mapping)
     elif study:
-        typer.echo("\n".join(_review_with_changes(site, found[0]).lines()))
+        typer.echo("\n".join(found[0].review().lines()))
     elif not found:
         typer.echo("No study was proposed. Proposals arrive while fluffle site join runs.")
     else:
-        width = max(len(one.kept.study.name) for one in found)
-        usages = {name: _usage(site.records(name)) for name in {one.federation for one in found}}
-        for name, _, kept in found:
-            is_used_up = kept.decision and usages[name].objection(kept.decision, "trainings")
-            state = "used up" if is_used_up else kept.state
-            day = time.strftime("%Y-%m-%d", time.localtime(kept.received_at))
-            about = f"{kept.study.name:{width}}  {printable(kept.study.purpose, 60)}"
-            where = f"  (federation {name})" if len(site.federations) > 1 else ""
-            typer.echo(f"{kept.sha256[:SHORT]}  {state:9}  {day}  {about}{where}")
+        _print_list(found)
 
 
 def approve(
@@ -76,6 +95,8 @@ def approve(
     trainings: Amount = None,
     evaluations: Amount = None,
     federation: Federation = "",
+    mapping: MappingFile = None,
+    by: Person = "",
 ) -> None:
     """Allow exactly this study's code and settings to run on these data. A running site needs no
     restart. Read the study first: its code can do all that the site's user can do.
@@ -85,108 +106,88 @@ def approve(
     trainings: How many updates may leave from now on. Default: as many as the proposal asks for.
     evaluations: How many results on held-out examples may leave. Default: as many as trainings.
     """
-    from fluffle.plugins.code_files import hashes_of
-    from fluffle.sites.review import packages_note
-    from fluffle.worker.site.policy import SitePolicy
-
-    site = SiteFolder.read(folder)
-    _, stored, kept = _find(site, study, federation)
-    container = Container.of(site)
-    if container is None and not data.exists():
-        raise UserError(f"there is no data at {data}")
-    place = container.inside(data) if container else str(data.absolute())
-    sha256 = hashes_of(kept.study.code)[kept.study.task.partition(":")[0]]
-    if objection := SitePolicy.read(folder / POLICY).objection_to_task(sha256):
-        raise UserError(
-            f"The {kept} cannot run, because {objection}. Add the hash to {folder / POLICY}, or "
-            "remove [tasks] there."
-        )
-    trainings = kept.asked if trainings is None else trainings
-    evaluations = trainings if evaluations is None else evaluations
-    stored.decide(kept, "approved", data=place, trainings=trainings, evaluations=evaluations)
-    amounts = ["any number of" if most is None else most for most in (trainings, evaluations)]
-    typer.echo(
-        f"approved the {kept}, on the data {place}{' in the container' if container else ''}, for "
-        f"{amounts[0]} trainings and {amounts[1]} evaluations"
-    )
-    if note := packages_note(kept, in_container=container is not None):
-        typer.echo(note)
+    lines = _find(folder, study, federation).approve(data, mapping, trainings, evaluations, by)
+    typer.echo("\n".join(lines))
 
 
-def reject(folder: Folder, study: Hash, reason: Reason = "", federation: Federation = "") -> None:
+def reject(
+    folder: Folder, study: Hash, reason: Reason = "", federation: Federation = "", by: Person = ""
+) -> None:
     """Tell the organiser that this site does not take part in a proposed study."""
-    _, stored, kept = _find(SiteFolder.read(folder), study, federation)
-    stored.decide(kept, "rejected", reason=reason)
-    typer.echo(f"rejected the {kept}")
+    typer.echo("\n".join(_find(folder, study, federation).reject(reason, by)))
 
 
-def withdraw(folder: Folder, study: Hash, reason: Reason = "", federation: Federation = "") -> None:
+def withdraw(
+    folder: Folder, study: Hash, reason: Reason = "", federation: Federation = "", by: Person = ""
+) -> None:
     """Take back an approval. The site sends no further update for this study, not even the result
     of a training that has already begun.
     """
-    _, stored, kept = _find(SiteFolder.read(folder), study, federation)
-    stored.decide(kept, "withdrawn", reason=reason)
-    typer.echo(f"withdrew the approval of the {kept}. Updates that were sent stay in the model.")
+    typer.echo("\n".join(_find(folder, study, federation).withdraw(reason, by)))
+
+
+def report(
+    folder: Folder,
+    study: Annotated[str, typer.Argument(metavar="[HASH]", help=_HASH)] = "",
+    federation: Federation = "",
+) -> None:
+    """Show what has left the site for each study, who has approved it, and whether the audit log is
+    intact. If it is not, the exit code is 2.
+    """
+    from fluffle.sites.decisions import studies_of
+
+    site = SiteFolder.read(folder)
+    found = [_find(folder, study, federation)] if study else studies_of(site, federation)
+    pages = ["\n".join(one.report().lines()) for one in found]
+    typer.echo("\n\n\n".join(pages) or "No study was proposed. See fluffle audit export.")
+    for one in found:
+        if one.outflow.damage:
+            raise UserError(one.outflow.damage)
 
 
 def with_study(site: SiteFolder, study: str, federation: str) -> tuple[SiteFolder, KeptStudy]:
     """Returns the site with the task and the data of an approved study, and this study. Raises:
     UserError.
     """
-    _, stored, kept = _find(site, study, federation)
-    task = stored.unpack(kept)
-    assert kept.decision is not None
-    data = kept.decision.data
-    if (container := Container.of(site)) and container.outside(data).exists():
-        data = str(container.outside(data))
-    return replace(site, task=task, data=data), kept
+    found = _find(site.folder, study, federation)
+    task = found.stored.unpack(found.kept)
+    assert found.kept.decision is not None
+    return replace(site, task=task, data=str(found.here(found.kept.decision.data))), found.kept
 
 
-def has_studies(site: SiteFolder) -> bool:
-    """Returns whether a study was proposed to the site. Raises: UserError."""
-    return bool(_all(site, ""))
+def _find(folder: Path, digits: str, federation: str) -> SiteStudy:
+    from fluffle.sites.decisions import find_study
+
+    return find_study(SiteFolder.read(folder), digits, federation)
 
 
-class _Found(NamedTuple):
-    federation: str
-    stored: Studies
-    kept: KeptStudy
-
-
-def _all(site: SiteFolder, federation: str) -> list[_Found]:
-    from fluffle.worker.site.studies import Studies
-
-    if federation not in ("", *site.federations):
-        raise UserError(f"--federation: choose one of {', '.join(site.federations)}")
-    names = [federation] if federation else site.federations
-    stores = {name: Studies(site.folder, site.records(name)) for name in names}
-    return [_Found(name, one, kept) for name, one in stores.items() for kept in one.all()]
-
-
-def _find(site: SiteFolder, digits: str, federation: str) -> _Found:
-    """Returns the study whose hash begins with these digits. Raises: UserError."""
+def _print_list(found: list[SiteStudy]) -> None:
     from fluffle.worker.tasks.same_task import SHORT
 
-    found = [one for one in _all(site, federation) if one.kept.sha256.startswith(digits)]
-    if not found or len(digits) < SHORT:
-        raise UserError(
-            f"{printable(digits, 64)} is not the hash of a study at this site. Give at least "
-            f"{SHORT} digits, as fluffle site studies {site.folder} shows them."
-        )
-    if len(found) > 1:
-        raise UserError(
-            f"Several studies have a hash that begins with {digits}. Give it all, and --federation."
-        )
-    return found[0]
+    width = max(len(one.kept.study.name) for one in found)
+    readers = {one.federation: one for one in found}  # each log is read only once
+    for one in found:
+        kept = one.kept
+        usage = readers[one.federation].outflow.usage
+        is_used_up = kept.decision and usage.objection(kept.decision, "trainings")
+        state = "used up" if is_used_up else kept.state
+        day = time.strftime("%Y-%m-%d", time.localtime(kept.received_at))
+        about = f"{kept.study.name:{width}}  {printable(kept.study.purpose, 60)}"
+        where = f"  (federation {one.federation})" if len(one.site.federations) > 1 else ""
+        typer.echo(f"{kept.sha256[:SHORT]}  {state:9}  {day}  {about}{where}")
 
 
-def _review_with_changes(site: SiteFolder, found: _Found) -> Review:
-    from fluffle.sites.changes import with_changes
+def _print_fit(found: SiteStudy, data: Path, mapping: Path | None) -> None:
+    from fluffle.sites.review import visible
 
-    return with_changes(_review(site, found), found.kept, found.stored.all())
+    fit = found.fit(data, mapping)
+    width = max(len(one.column.name) for one in fit.columns)
+    for one in fit.columns:
+        typer.echo(visible(f"{one.column.name:{width}}  {'ok' if one.fits else 'NO'}  {one.text}"))
+    typer.echo("\n".join(map(visible, [*fit.notes, fit.verdict])))
 
 
-def _as_json(found: _Found) -> dict[str, object]:
+def _as_json(found: SiteStudy) -> dict[str, object]:
     kept = found.kept
     amounts = {"trainings", "evaluations"}
     return {
@@ -199,24 +200,3 @@ def _as_json(found: _Found) -> dict[str, object]:
         **(kept.decision.model_dump(include=amounts) if kept.decision else dict.fromkeys(amounts)),
         **kept.study.model_dump(),
     }
-
-
-def _review(site: SiteFolder, found: _Found) -> Review:
-    from fluffle.sites.review import review
-    from fluffle.worker.site.policy import SitePolicy
-
-    policy = SitePolicy.read(site.folder / POLICY)
-    usage = _usage(found.stored.records)
-    in_container = Container.of(site) is not None
-    return review(found.kept, site.name, found.federation, policy, usage, in_container)
-
-
-def _usage(records: Path) -> Usage:
-    from fluffle.worker.site import audit
-    from fluffle.worker.site.usage import Usage
-
-    usage = Usage()
-    log = records / AUDIT
-    for entry in audit.read(log) if log.exists() else ():
-        usage.add(entry)
-    return usage

@@ -72,7 +72,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
     from fluffle.monitor.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
 
     with opened(folder) as ledger:
-        failed = failed_clients(ledger)
+        failed = failed_clients(ledger, only_unsolved=True)
         now = facts(ledger)
         best = ledger.best()
         decline = decline_of(ledger)
@@ -155,6 +155,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from rich.table import Table
     from rich.text import Text
 
+    from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.display import print_in_two_columns, with_detail
     from fluffle.monitor.participation import failed_client_rows
     from fluffle.monitor.standstill import rejected_text, why_rejected
@@ -182,7 +183,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         for site in run["sites"]:
             version = "–" if site["version"] is None else f"version {site['version']}"
             numbers = (str(site[key]) for key in ("counted", "failed", "rejected"))
-            table.add_row(Text(site["name"]), _ago(site["seen_at"]), version, *numbers)
+            table.add_row(Text(Site(**site).label), _ago(site["seen_at"]), version, *numbers)
         console.print(table)
         _print_site_metrics(console, run["sites"])
         for site in run["sites"]:

@@ -26,6 +26,7 @@ from fluffle.config.device_files import read_device_files
 from fluffle.config.spelling import same_name, spell_names
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.aggregation import keys_of, strategies
+from fluffle.schemas.tables.columns import DeclaredColumn
 
 _PREFIX = "FLUFFLE_"
 #: If the value of a key is a name, the key's pattern begins with this text.
@@ -299,6 +300,8 @@ def _known_in(table: str, document: Mapping[str, Any] | None = None) -> list[str
 
 def _suggestion(path: list[str], document: Mapping[str, Any]) -> str:
     known = list(Experiment.model_fields) if len(path) == 1 else _known_in(path[0], document)
+    if path[:2] == ["task", "columns"]:
+        known = list(DeclaredColumn.model_fields)
     if close := _meant(path[-1], known):
         return f"; did you mean {'.'.join([*path[:-1], close])}?"
     return f"; the known keys are {', '.join(known)}"

@@ -30,11 +30,13 @@ from fluffle.schemas.tables.aggregation import (
     own_keys,
     strategies,
 )
+from fluffle.schemas.tables.columns import DeclaredColumn
 from fluffle.schemas.tables.data import PARTITIONS
 from fluffle.schemas.tables.schedules import Schedule
 
 _NAMES = {str: "text", int: "integer", float: "number", bool: "true or false", dict: "table"}
 _TAGGED = get_args(get_args(fluffle.schemas.tables.steps.UpdateStep)[0])
+_COLUMNS = "task.columns"
 _SCHEDULED = ("local_schedule", "version_schedule")
 _SCHEDULES = get_args(get_args(Schedule)[0])
 #: The classes of the ``[[update]]`` steps.
@@ -71,6 +73,9 @@ def sections() -> Iterator[Section]:
     for table, model in Experiment.table_types().items():
         keys = [key for key in _keys_of(table, model) if key.name not in _SCHEDULED]
         yield Section(f"[{table}]", table, inspect.getdoc(model) or "", keys)
+        if table == "task":
+            about = inspect.getdoc(DeclaredColumn) or ""
+            yield Section(f"[[{_COLUMNS}]]", _COLUMNS, about, _keys_of(_COLUMNS, DeclaredColumn))
         if table == "training":
             for name in _SCHEDULED:
                 over = "steps of a turn" if name == "local_schedule" else "versions"
@@ -114,6 +119,7 @@ def _keys_of(table: str, model: type[BaseModel]) -> list[Key]:
     return [
         Key(table, name, _type(name, field), _default(field), comments.get(name, ""))
         for name, field in model.model_fields.items()
+        if f"{table}.{name}" != _COLUMNS
     ]
 
 
@@ -229,7 +235,7 @@ def find(name: str) -> list[Section]:
     names = set[str]()
     for section in sections():
         words = {section.table, *re.findall(r'"([^"]+)"', section.title)}
-        if section.title != f"[{section.table}]":
+        if section.title.strip("[]") != section.table:
             words -= {section.table}
         keys = [key for key in section.keys if name in (key.name, f"{key.table}.{key.name}")]
         if name.strip("[]") in words:

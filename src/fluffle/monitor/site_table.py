@@ -27,8 +27,9 @@ def site_table(sites: Sequence[Site]) -> list[list[str]]:
     for site in sites:
         version = "not shared" if site.evaluated_version is None else str(site.evaluated_version)
         held_out = f"{site.held_out:,}" if site.held_out else "–"
-        rows.append([site.name, version, held_out, *_cells(site.metrics, names)])
-    return [*rows, ["mean of sites", "", "", *_cells(mean(shared), names)]]
+        rows.append([site.label, version, held_out, *_cells(site.metrics, names)])
+    staying = [site.metrics for site in sites if site.metrics and not site.withdrawn]
+    return [*rows, ["mean of sites", "", "", *_cells(mean(staying), names)]]
 
 
 def _cells(metrics: Mapping[str, float], names: Sequence[str]) -> list[str]:

@@ -74,7 +74,7 @@ def why_it_waits(live: RunStatus) -> str:
             "evaluator, or start the aggregator with --initial FILE."
         )
     if live.in_flight is None and not live.workers:
-        return "No site is connected. The sites' logs say why."
+        return "No site is connected and ready to train. The sites' logs say why."
     return _why_no_worker(live) or _why_failing(live) or _why_busy(live) or _why_silent(live)
 
 

@@ -213,11 +213,14 @@ def encoding_of_run(folder: Path, plan: Plan, task: Task | None) -> Encoding | N
     """Returns how a table becomes the model's inputs, if that is known. An aggregator of sites has
     read no data, so the encoding is then that of the task's test examples.
     """
-    from fluffle.worker.tasks.description import encoding_at_site
+    from fluffle.worker.tasks.description import encoding_at_site, facts_without_sites
 
     facts = last_stage(folder).data.of_model
     if facts is not None:
         return facts.table_encoding
+    if plan.task.columns:
+        with suppress(UserError):  # arrays are exported without the task's packages, too
+            return facts_without_sites(plan).table_encoding
     return encoding_at_site(task, "test") if task is not None and plan.residents else None
 
 

@@ -8,6 +8,8 @@
     ca.pem             the trusted certificate authority, if the invitation contained one
     signing.key        signs updates in secure aggregation; created by ``fluffle site check``
     secret.key         fixes the random numbers of trainings, and the noise of statistics
+    page.key           the secret in the link of ``fluffle site page``
+    mapping.toml       the site's own names, codes and units (``fluffle.schemas.mapping``)
     audit.jsonl        what the site received and sent (``fluffle.worker.site.audit``)
     studies/           proposed studies, and the decisions (``fluffle.worker.site.studies``)
     clients/           the state that the site keeps between trainings, such as personal layers
@@ -42,6 +44,7 @@ CA = "ca.pem"
 AUDIT = "audit.jsonl"
 PROXY_PASSWORD = "proxy-password"
 SECRET = "secret.key"
+PAGE_KEY = "page.key"
 FEDERATIONS = "federations"
 SIGNING_KEY = "signing.key"
 #: The site's key, a new key that has no certificate yet, and the certificate.
@@ -151,6 +154,20 @@ class SiteFolder:
         """Returns the folder with the audit log, the studies and the models of a federation."""
         is_first = federation == self.federation
         return self.folder if is_first else self.folder / FEDERATIONS / federation
+
+    def renew(self, invitation: Invitation) -> bool:
+        """Take the password of a redrawn invitation. Returns False if it is for another site or a
+        further federation, or has no new password. Raises: UserError.
+        """
+        is_own = (invitation.name, invitation.broker) == (self.name, self.broker)
+        if not (is_own and invitation.federation in self.federations and invitation.password):
+            return False
+        file = self.folder / PASSWORD
+        with trying_to(f"read {file}"):
+            if file.exists() and file.read_bytes().strip() == invitation.password.encode():
+                return False
+        write_file(file, f"{invitation.password}\n", private=True)
+        return True
 
     def add(self, invitation: Invitation) -> None:
         """Accept an invitation to a further federation. Raises: UserError."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from fluffle.aggregator.strategies.base import asks_of
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.errors import printable
 from fluffle.base.packages import REQUIREMENTS, packages_of
-from fluffle.broker.admin.post_office import letters_from_sites, letters_to_sites
+from fluffle.broker.admin.post_office import letters_from_sites, letters_to_sites, send_to_sites
 from fluffle.plugins.task_code import file_name, is_in_file, task_files
 from fluffle.plugins.user_code import place_of
 from fluffle.schemas import Experiment, Plan, UserError
@@ -117,6 +118,23 @@ def _problem(error: ValidationError) -> str:
     if first["type"] == "string_pattern_mismatch":
         return f"rename {first['input']}, with only the letters A to Z, digits, _ and -"
     return ": ".join([*map(str, first["loc"]), first["msg"].removeprefix("Value error, ")])
+
+
+def propose_to_late_sites(experiment: Experiment, url: str, federation: str) -> None:
+    """Send the newest proposal with this experiment's name to its sites that have not got it."""
+    name = experiment.experiment.name
+    try:
+        sent = [
+            one for one in letters_to_sites(url, federation, Proposal) if one.study.name == name
+        ]
+        asked = {site for one in sent if one.study == sent[-1].study for site in one.sites}
+        late = tuple(site for site in experiment.residents if site not in asked)
+        if sent and late:
+            again = sent[-1].model_copy(update={"sites": late, "sent_at": time.time()})
+            send_to_sites(url, federation, again)
+            _log.info(f"proposed the study {name} to {', '.join(late)}, too")
+    except UserError as error:  # a run works without letters
+        _log.info(f"cannot look for proposals that new sites lack: {error}")
 
 
 def polls(url: str, federation: str) -> list[Poll]:

@@ -16,6 +16,8 @@ from fluffle.base.packages import lack_of
 from fluffle.base.toml_text import value_text
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas.protection import is_protection
+from fluffle.schemas.studies import COLUMNS_KEY
+from fluffle.schemas.tables.columns import DeclaredColumn
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.sites.container import INSIDE
 from fluffle.sites.folder import filled
@@ -25,6 +27,8 @@ from fluffle.worker.site.studies import KeptStudy
 from fluffle.worker.site.usage import Usage, Use
 from fluffle.worker.tasks.same_task import SHORT
 
+COLUMNS = "columns that the study needs"
+_SCALES = "the mean and the deviation that scale a column: once for each run, within its range"
 _FREE_SEED = "the task's self.seed, and rows that it chooses; [data] seed in the policy stops this"
 _MAY_CHANGE = (
     "the weights that the site trains and measures; chosen weights can reveal single rows",
@@ -88,9 +92,11 @@ def review(
     if decision is not None:
         day = time.strftime("%Y-%m-%d %H:%M", time.localtime(decision.decided_at))
         facts["state"] += f" by {decision.by}, {day}"
-    facts["data"] = (decision and decision.data) or "none; an approval names them with --data"
+    facts["data"] = (decision and decision.data) or "none; an approval names them"
     facts["task"] = study.task
     terms = study.promises | study.settings
+    terms.pop(COLUMNS_KEY, None)
+    columns = [": ".join(filter(None, column_cells(one))) for one in study.columns]
     seed = kept.seed if policy.data.seed is None else policy.data.seed
     fixed_seed = (
         [] if seed is None else [f"The task's self.seed is {seed}, whatever seed a run has."]
@@ -98,13 +104,15 @@ def review(
     packages = [*_packages(kept, in_container)]
     parts = {
         "purpose, in the organiser's words": _lines(study.purpose),
+        **({COLUMNS: columns} if columns else {}),
         **({"packages that the task needs": packages} if kept.packages else {}),
-        "protection that every run must have": [*_protection(terms)],
+        "protection that every run must have": [*protection_lines(terms)],
         "amount of use": [*_amount(kept, usage)],
         "settings that every run must have": [*_settings(terms), *fixed_seed],
         "what leaves, by the site's present policy": [*what_leaves(policy)],
         "what the organiser may still change": [
             *_MAY_CHANGE,
+            *([_SCALES] if columns else []),
             *([] if fixed_seed else [_FREE_SEED]),
         ],
     }
@@ -116,6 +124,17 @@ def review(
             for name, sha256 in hashes_of(study.code).items()
         },
     )
+
+
+def column_cells(column: DeclaredColumn) -> tuple[str, str, str]:
+    """Returns a column's name, its meaning, and the values that it may have."""
+    values = ", ".join(column.categories or ["any identifier"])
+    if column.range:
+        values = f"{column.range[0]:g} to {column.range[1]:g} {column.unit}".rstrip()
+    if column.may_be_empty:
+        values += ", or empty"
+    role = {"input": "", "target": " (to predict)", "group": " (no input)"}[column.role]
+    return column.name, column.meaning, values + role
 
 
 def packages_note(kept: KeptStudy, in_container: bool) -> str:
@@ -135,7 +154,8 @@ def _packages(kept: KeptStudy, in_container: bool) -> Iterator[str]:
         yield note
 
 
-def _protection(terms: dict[str, str]) -> Iterator[str]:
+def protection_lines(terms: dict[str, str]) -> Iterator[str]:
+    """Yields what protects the updates of a study with these settings and promises."""
     yield from (f"{key} = {text}" for key, text in terms.items() if is_protection(key))
     if not any(map(is_protection, terms)):
         yield "none: the organiser can read each update as it is"

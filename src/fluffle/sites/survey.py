@@ -35,12 +35,10 @@ def request_for(experiment: Experiment, code: Path, wait_s: float) -> Statistics
     )
 
 
-def ask_for_statistics(
+def statistics_letters(
     experiment: Experiment, code: Path, url: str, federation: str, wait_s: float
-) -> tuple[dict[str, Statistics], dict[str, str]]:
-    """Returns the statistics by site, and for each other site why it has sent none. Raises:
-    UserError.
-    """
+) -> dict[str, Statistics]:
+    """Asks the sites, and returns the letters of those that answer. Raises: UserError."""
     request = request_for(experiment, code, wait_s)
     sites = experiment.residents
     send_to_sites(url, federation, request)
@@ -53,9 +51,19 @@ def ask_for_statistics(
         wait_s=wait_s,
         enough=lambda found: found.keys() >= set(sites),
     )
+    return {site: letters[site] for site in sites if site in letters}
+
+
+def ask_for_statistics(
+    experiment: Experiment, code: Path, url: str, federation: str, wait_s: float
+) -> tuple[dict[str, Statistics], dict[str, str]]:
+    """Returns the statistics by site, and for each other site why it has sent none. Raises:
+    UserError.
+    """
+    letters = statistics_letters(experiment, code, url, federation, wait_s)
     answers = {}
     absent = {}
-    for site in sites:
+    for site in experiment.residents:
         letter = letters.get(site)
         if letter is None:
             absent[site] = (

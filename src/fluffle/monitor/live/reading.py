@@ -242,7 +242,7 @@ class RunReading:
         heard = {one.name: one.heard_at for one in live.present} if live else {}
         return [
             {
-                "name": _cut(site.name),
+                "name": _cut(site.label),
                 "version": site.version,
                 "counted": site.counted,
                 "failed": site.failed,

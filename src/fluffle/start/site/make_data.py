@@ -1,25 +1,24 @@
-"""Writes example data to ``data/site-1``, ``site-2``, ``site-3`` and ``data/evaluator``.
+"""Invents the tables north.csv and south.csv. Real sites do not need this file."""
 
-Real sites have their own data and do not need this file.
-"""
-
+import csv
 from pathlib import Path
 
 import numpy as np
 
-HERE = Path(__file__).parent
+#: For each site: its columns, its codes for the sex, and the factor of its creatinine.
+EXPORTS = {
+    "north": (["patient", "age", "sex", "creatinine", "readmitted"], ["m", "f"], 1),
+    "south": (["patient", "Alter", "Geschlecht", "Kreatinin", "readmitted"], [1, 2], 88.4),
+}
 
-
-def main():
-    kinds = np.random.default_rng(0).normal(size=(3, 16))
-    for number, name in enumerate(["site-1", "site-2", "site-3", "evaluator"]):
-        rng = np.random.default_rng(number)
-        y = rng.integers(3, size=300)
-        x = (kinds[y] + rng.normal(0, 1, (300, 16)) + rng.normal(0, 0.3, 16)).astype("float32")
-        folder = HERE / "data" / name
-        folder.mkdir(parents=True, exist_ok=True)
-        np.savez(folder / "data.npz", x_train=x[60:], y_train=y[60:], x_test=x[:60], y_test=y[:60])
-
-
-if __name__ == "__main__":
-    main()
+rng = np.random.default_rng(0)
+for site, (columns, sexes, factor) in EXPORTS.items():
+    with Path(__file__).with_name(f"{site}.csv").open("w", newline="") as file:
+        table = csv.writer(file)
+        table.writerow(columns)
+        for patient in range(400):
+            age = rng.integers(30, 95)
+            creatinine = rng.uniform(0.5, 2.5)
+            risk = (age - 65) / 10 + 3 * (creatinine - 1.5) + rng.logistic()
+            measured = round(factor * creatinine, 2) if rng.random() < 0.9 else ""
+            table.writerow([patient, age, rng.choice(sexes), measured, "yes" if risk > 0 else "no"])

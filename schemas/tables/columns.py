@@ -1,0 +1,168 @@
+"""``task.columns``: the table that a study needs, and how it becomes the model's inputs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, model_validator
+
+from fluffle.schemas.encoding import MAX_CATEGORIES, ColumnEncoding
+from fluffle.schemas.table import Table
+
+#: The columns travel in the head of each model, which must also have room for their means.
+MAX_BYTES = 30_000
+MAX_COLUMNS = 300
+#: A deviation is at least this share of the range, so no input is beyond ±1,000.
+_MIN_DEVIATION = 0.001
+
+_Number = Annotated[float, Field(ge=-1e15, le=1e15)]
+_Pair = Annotated[tuple[_Number, _Number], Field(strict=False)]
+_Word = Annotated[str, Field(min_length=1, max_length=64)]
+
+
+class DeclaredColumn(Table):
+    """A column of the table that the task reads with StudyTable; see docs/studies.md."""
+
+    #: The column's name in the study. A site can map its own name to it.
+    name: _Word
+    #: What the column means, for the people at the sites.
+    meaning: str = Field("", max_length=300)
+    #: input: the model learns from it. target: the model predicts it. group: it names the patient,
+    #: whose rows are held out together.
+    role: Literal["input", "target", "group"] = "input"
+    #: The unit of the numbers.
+    unit: str = Field("", max_length=32)
+    #: For numbers: the lowest and the highest plausible value.
+    range: _Pair | None = None
+    #: For words: all that may occur.
+    categories: (
+        Annotated[tuple[_Word, ...], Field(strict=False, min_length=2, max_length=MAX_CATEGORIES)]
+        | None
+    ) = None
+    #: Whether an input may have empty cells. A further input then marks them.
+    may_be_empty: bool = False
+    #: The mean and the deviation by which an input is scaled. Default: fluffle aggregator asks the
+    #: sites, and a simulation takes them from its training examples.
+    standardize: _Pair | None = None
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if mistake := self._mistake():
+            raise ValueError(f"task.columns: {self.name!r} {mistake}")
+        return self
+
+    def _mistake(self) -> str:
+        if self.role == "group" and (self.range or self.categories):
+            return "names groups. Remove its range and its categories"
+        if self.role != "group" and (self.range is None) == (self.categories is None):
+            return "needs either range = [LOWEST, HIGHEST] or categories = […]"
+        if self.range and self.range[0] >= self.range[1]:
+            return "needs a range whose first number is the lower one"
+        if self.categories and len({*self.categories}) < len(self.categories):
+            return "has a category twice"
+        if self.may_be_empty and self.role != "input":
+            return "is no input. Remove may_be_empty"
+        if self.standardize and not self.is_scaled:
+            return "is no input of numbers. Remove standardize"
+        if self.standardize and self.scaled(*self.standardize).standardize != self.standardize:
+            return (
+                "needs in standardize a mean within its range, and a deviation between a "
+                "thousandth of the range and all of it"
+            )
+        return ""
+
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the column needs a mean and a deviation."""
+        return self.role == "input" and self.range is not None
+
+    @property
+    def lacks_scale(self) -> bool:
+        """Whether the mean and the deviation are still to be found."""
+        return self.is_scaled and self.standardize is None
+
+    def scaled(self, mean: float, deviation: float) -> Self:
+        """Returns the column with these values, or the nearest ones that its range allows."""
+        assert self.range is not None
+        low, high = self.range
+        mean = min(max(mean, low), high)
+        deviation = min(max(deviation, _MIN_DEVIATION * (high - low)), high - low)
+        return self.model_copy(update={"standardize": (mean, deviation)})
+
+    def completed(self) -> Self:
+        """Returns the column with a scale. If it lacks one, its range becomes -2 to 2."""
+        if self.range is None or not self.lacks_scale:
+            return self
+        low, high = self.range
+        return self.scaled((low + high) / 2, (high - low) / 4)
+
+    @property
+    def encoding(self) -> ColumnEncoding:
+        """What becomes of an input. An empty cell among numbers gets the mean."""
+        return ColumnEncoding(
+            name=self.name,
+            categories=self.categories,
+            fill=self.standardize[0] if self.standardize and self.may_be_empty else None,
+            mark_missing=self.may_be_empty,
+            standardize=self.standardize,
+        )
+
+
+_LIST = TypeAdapter(tuple[DeclaredColumn, ...])
+
+
+def as_text(columns: Columns) -> str:
+    """Returns the columns as JSON, for messages, whose lists must be short."""
+    return _LIST.dump_json(columns, exclude_defaults=True).decode()
+
+
+def without_scales(columns: Columns) -> Columns:
+    """Returns the columns as a site approves them."""
+    return tuple(column.model_copy(update={"standardize": None}) for column in columns)
+
+
+def from_text(text: str | bytes) -> Columns:
+    """The opposite of ``as_text``. Raises: ValidationError."""
+    return _LIST.validate_json(text)
+
+
+def with_earlier_scales(columns: Columns, earlier: Columns) -> Columns:
+    """Returns the columns. One without a scale gets that of the same column in ``earlier``."""
+    scaled = dict(zip(without_scales(earlier), earlier, strict=True))
+    return tuple(scaled.get(column, column) for column in columns)
+
+
+def scales_of(columns: Columns | None) -> dict[str, list[float]]:
+    """Returns the mean and the deviation with which sites scale each input of numbers."""
+    completed = (column.completed() for column in columns or ())
+    return {one.name: [*one.standardize] for one in completed if one.standardize}
+
+
+def _listed(columns: Any) -> Any:
+    if isinstance(columns, str):
+        return from_text(columns)
+    if not isinstance(columns, list | tuple):
+        raise ValueError('task.columns must be a list: [{ name = "age", range = [0, 110] }, …]')
+    return tuple(columns)
+
+
+def _checked(columns: Columns) -> Columns:
+    roles = Counter(column.role for column in columns)
+    if roles["target"] != 1 or roles["group"] > 1 or not roles["input"]:
+        raise ValueError(
+            'task.columns needs inputs, one column with role = "target", and at most one with '
+            'role = "group"'
+        )
+    name, count = Counter(column.name for column in columns).most_common(1)[0]
+    if count > 1:
+        raise ValueError(f"task.columns has {name!r} twice")
+    if len(columns) > MAX_COLUMNS or len(as_text(without_scales(columns)).encode()) > MAX_BYTES:
+        raise ValueError(
+            f"task.columns may have at most {MAX_COLUMNS} columns and {MAX_BYTES:,} bytes. Declare "
+            "fewer columns, or shorten their meanings"
+        )
+    return columns
+
+
+Columns = Annotated[tuple[DeclaredColumn, ...], BeforeValidator(_listed), AfterValidator(_checked)]

@@ -1,0 +1,182 @@
+"""Finds a site's studies, and decides about them. The commands and the site's page both call this.
+
+All functions raise UserError. None runs a study's code.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fluffle.base.errors import UserError, needs, printable
+from fluffle.plugins.code_files import hashes_of
+from fluffle.schemas.mapping import TableMapping
+from fluffle.sites.changes import with_changes
+from fluffle.sites.container import Container
+from fluffle.sites.folder import AUDIT, POLICY, SiteFolder
+from fluffle.sites.outflow import Outflow, outflow_report
+from fluffle.sites.review import Review, packages_note, review, visible
+from fluffle.worker.site.mapping_file import MAPPING, read_mapping
+from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.site.studies import KeptStudy, Studies
+from fluffle.worker.tasks.same_task import SHORT
+
+if TYPE_CHECKING:
+    from fluffle.worker.files.fit import Fit
+
+
+@dataclass(frozen=True)
+class SiteStudy:
+    """A study that was proposed to a site."""
+
+    site: SiteFolder
+    federation: str
+    stored: Studies
+    kept: KeptStudy
+
+    @cached_property
+    def outflow(self) -> Outflow:
+        """What the audit log of the study's federation says."""
+        return Outflow(self.stored.records / AUDIT)
+
+    @cached_property
+    def _policy(self) -> SitePolicy:
+        return SitePolicy.read(self.site.folder / POLICY)
+
+    @cached_property
+    def _container(self) -> Container | None:
+        return Container.of(self.site)
+
+    def review(self) -> Review:
+        """Returns all that an approval covers."""
+        usage = self.outflow.usage
+        in_container = self._container is not None
+        shown = review(
+            self.kept, self.site.name, self.federation, self._policy, usage, in_container
+        )
+        if self.outflow.damage:
+            shown.facts["audit log"] = self.outflow.verdict
+        return with_changes(shown, self.kept, self.stored.all())
+
+    def report(self) -> Review:
+        """Returns what has left the site for this study."""
+        where = f"{self.site.name}, in the federation {self.federation}"
+        return outflow_report(self.kept, where, self.stored.decisions(), self._policy, self.outflow)
+
+    def fit(self, data: Path, mapping_file: Path | None) -> Fit:
+        """Returns how a table fits the study's columns."""
+        return self._fit(self._place(data), read_mapping(self.site.folder, mapping_file))
+
+    def approve(
+        self,
+        data: Path,
+        mapping_file: Path | None,
+        trainings: int | None,
+        evaluations: int | None,
+        person: str,
+    ) -> list[str]:
+        """Store an approval. Like the other decisions, it returns the lines for the person."""
+        kept = self.kept
+        place = self._place(data)
+        self._check_policy()
+        mapping = None
+        notes = []
+        if kept.study.columns or mapping_file:
+            mapping = read_mapping(self.site.folder, mapping_file)
+            notes = self._check_fit(place, mapping, mapping_file or self.site.folder / MAPPING)
+        trainings = kept.asked if trainings is None else trainings
+        evaluations = trainings if evaluations is None else evaluations
+        self.stored.decide(
+            kept,
+            "approved",
+            data=place,
+            mapping=mapping,
+            trainings=trainings,
+            evaluations=evaluations,
+            person=person,
+        )
+        if note := packages_note(kept, in_container=self._container is not None):
+            notes.append(note)
+        amounts = ["any number of" if most is None else most for most in (trainings, evaluations)]
+        where = f"{place} in the container" if self._container else place
+        amount = f"{amounts[0]} trainings and {amounts[1]} evaluations"
+        return [f"approved the {kept}, on the data {where}, for {amount}", *map(visible, notes)]
+
+    def reject(self, reason: str, person: str) -> list[str]:
+        """Store a rejection."""
+        self.stored.decide(self.kept, "rejected", reason=reason, person=person)
+        return [f"rejected the {self.kept}"]
+
+    def withdraw(self, reason: str, person: str) -> list[str]:
+        """Take back an approval."""
+        self.stored.decide(self.kept, "withdrawn", reason=reason, person=person)
+        stays = "Updates that were sent stay in the model."
+        return [f"withdrew the approval of the {self.kept}. {stays}"]
+
+    def here(self, place: str) -> Path:
+        """Returns this process's path for a path of the running site."""
+        outside = self._container.outside(place) if self._container else Path(place)
+        return outside if outside.exists() else Path(place)
+
+    def _place(self, data: Path) -> str:
+        """Returns the path under which the running site finds the data."""
+        if self._container is not None:
+            return self._container.inside(data)
+        if not data.exists():
+            raise UserError(f"there is no data at {data}")
+        return str(data.absolute())
+
+    def _fit(self, place: str, mapping: TableMapping | None) -> Fit:
+        columns = self.kept.study.columns
+        if not columns:
+            raise UserError(
+                f"The {self.kept} declares no columns, so a table cannot be checked or mapped. Its "
+                "code reads the data as they are."
+            )
+        with needs("data", "reading tables needs pyarrow"):
+            from fluffle.worker.files.fit import fit_of
+        return fit_of(self.here(place), columns, mapping)
+
+    def _check_fit(self, place: str, mapping: TableMapping | None, file: Path) -> list[str]:
+        fit = self._fit(place, mapping)
+        try:
+            fit.check()
+        except UserError as error:
+            raise UserError(f"{error} The mapping is the file {file}.") from None
+        copied = f"The approval has a copy of {file}. After a change of this file, approve again."
+        return [fit.verdict, *fit.notes, *([copied] if mapping else [])]
+
+    def _check_policy(self) -> None:
+        study = self.kept.study
+        sha256 = hashes_of(study.code)[study.task.partition(":")[0]]
+        if objection := self._policy.objection_to_task(sha256):
+            raise UserError(
+                f"The {self.kept} cannot run, because {objection}. Add the hash to "
+                f"{self.site.folder / POLICY}, or remove [tasks] there."
+            )
+
+
+def studies_of(site: SiteFolder, federation: str = "") -> list[SiteStudy]:
+    """Returns the studies of one federation, or of all."""
+    if federation not in ("", *site.federations):
+        raise UserError(f"--federation: choose one of {', '.join(site.federations)}")
+    names = [federation] if federation else site.federations
+    stores = {name: Studies(site.folder, site.records(name)) for name in names}
+    return [SiteStudy(site, name, one, kept) for name, one in stores.items() for kept in one.all()]
+
+
+def find_study(site: SiteFolder, digits: str, federation: str) -> SiteStudy:
+    """Returns the study whose hash begins with these digits."""
+    found = [one for one in studies_of(site, federation) if one.kept.sha256.startswith(digits)]
+    if not found or len(digits) < SHORT:
+        raise UserError(
+            f"{printable(digits, 64)} is not the hash of a study at this site. Give at least "
+            f"{SHORT} digits, as fluffle site studies {site.folder} shows them."
+        )
+    if len(found) > 1:
+        raise UserError(
+            f"Several studies have a hash that begins with {digits}. Give it all, and --federation."
+        )
+    return found[0]

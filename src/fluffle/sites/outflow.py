@@ -1,0 +1,205 @@
+"""Sums up a site's audit log: what has left for each study, for a data protection officer."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from fluffle.base.errors import UserError, printable
+from fluffle.base.sizes import human_bytes
+from fluffle.base.toml_text import value_text
+from fluffle.schemas import ClientFailed, ClientUpdate, Evaluation
+from fluffle.schemas.auc_bins import AUC_BINS
+from fluffle.schemas.statistics import Statistics
+from fluffle.sites.review import Review, protection_lines, visible
+from fluffle.worker.files.understood import some
+from fluffle.worker.site import audit
+from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.site.studies import Decision, KeptStudy
+from fluffle.worker.site.usage import Usage
+
+_KINDS = {
+    ClientUpdate.type: "updates of the model",
+    Evaluation.type: "metrics of held-out examples",
+    Statistics.kind: "statistics",
+    ClientFailed.type: "reports of a failure or a refusal",
+}
+
+
+@dataclass
+class Sent:
+    """The messages of one kind."""
+
+    count: int = 0
+    size: int = 0
+    first_at: float = 0.0
+    last_at: float = 0.0
+    #: The names of all that was in them.
+    contents: dict[str, None] = field(default_factory=dict)
+
+    def add(self, entry: Mapping[str, Any]) -> None:
+        """Count a line ``sending``."""
+        self.count += 1
+        self.size += entry["bytes"]
+        self.first_at = self.first_at or float(entry["at"])
+        self.last_at = float(entry["at"])
+        self.contents |= dict.fromkeys(_contents(entry))
+
+    def __str__(self) -> str:
+        if not self.count:
+            return "none"
+        period = " to ".join(dict.fromkeys(map(_time, (self.first_at, self.last_at))))
+        contents = f", with {some([*self.contents], 20)}" if self.contents else ""
+        return f"{self.count:,} ({human_bytes(self.size)}, {period}){contents}"
+
+
+@dataclass
+class StudyOutflow:
+    """What the log says about one study."""
+
+    sent: defaultdict[str, Sent] = field(default_factory=lambda: defaultdict(Sent))
+    withheld: int = 0
+    rho: float = 0.0
+    runs: dict[str, None] = field(default_factory=dict)
+    decisions: list[Decision] = field(default_factory=list)
+
+
+class Outflow:
+    """Reads one audit log. A damaged log is read as far as possible."""
+
+    def __init__(self, log: Path) -> None:
+        self.usage = Usage()
+        #: By the study's hash. "": the site's own task, and lines that name no study.
+        self.studies: defaultdict[str, StudyOutflow] = defaultdict(StudyOutflow)
+        self.damage = ""
+        self.verdict = "there is none yet"
+        self._study_of_run: dict[str, str] = {}
+        if not audit.has_begun(log):
+            return
+        try:
+            count, head = audit.verify(log)
+            self.verdict = f"intact, with {count:,} lines. The last hash is {head}"
+        except UserError as error:
+            self.damage = str(error)
+            self.verdict = f"NOT INTACT, so the numbers may be wrong: {error}"
+        with suppress(*([Exception] if self.damage else [])):  # a changed line may have any form
+            for entry in audit.read(log):
+                self._add(entry)
+
+    def _add(self, entry: Mapping[str, Any]) -> None:
+        what = entry["what"]
+        run_id = entry.get("run_id", "")
+        if what == "run":
+            self._study_of_run[run_id] = entry.get("study", "")
+        study = self.studies[entry.get("study") or self._study_of_run.get(run_id, "")]
+        if what == "run":
+            study.runs[run_id] = None
+        elif what == "decision":
+            fields = {key: entry[key] for key in Decision.model_fields if key in entry}
+            study.decisions.append(Decision.model_validate(fields, strict=False))
+        elif what == "withheld" and entry.get("type") in _KINDS:
+            study.withheld += 1
+        elif what == "sending" and entry.get("type") in _KINDS:
+            is_refusal = entry.get("content", {}).get("refusal")
+            study.sent[ClientFailed.type if is_refusal else entry["type"]].add(entry)
+            study.rho += entry.get("rho", 0.0)
+            self.usage.add(entry)
+
+
+def outflow_report(
+    kept: KeptStudy, site: str, stored: Sequence[Decision], policy: SitePolicy, outflow: Outflow
+) -> Review:
+    """Returns one page about a study. stored: the decisions, of which the log may lack some."""
+    study = kept.study
+    own = outflow.studies[kept.sha256]
+    by_time = {one.decided_at: one for one in [*stored, *own.decisions] if one.study == kept.sha256}
+    facts = {
+        "study": f"{study.name}: {printable(study.purpose, 300)}",
+        "hash": kept.sha256,
+        "site": site,
+        "state": f"{kept.state}, as of {_time(time.time())} {time.strftime('%Z')}",
+        "audit log": outflow.verdict,
+    }
+    if study.columns:
+        facts["columns"] = some([column.name for column in study.columns], 30)
+    decisions = [
+        line
+        for _, one in sorted(by_time.items())
+        for line in _decision(one, outflow.usage, is_logged=one in own.decisions)
+    ]
+    parts = {
+        "decisions": decisions or ["none"],
+        "what has left the site": [*_left(own, outflow.studies[""])],
+        "protection of updates": [*protection_lines(study.promises | study.settings)],
+        "privacy budget": [_budget(own, outflow, policy)],
+    }
+    return Review(
+        {name: visible(text) for name, text in facts.items()},
+        {heading: [*map(visible, lines)] for heading, lines in parts.items()},
+        {},
+    )
+
+
+def _contents(entry: Mapping[str, Any]) -> Iterator[str]:
+    content = entry.get("content", {})
+    if entry.get("control_variate"):
+        yield "a control variate"
+    if content.get("examples"):
+        yield "the number of examples"
+    yield from content.get("metrics", ())
+    if AUC_BINS in entry:
+        yield "bins of scores"
+    if content.get("classes"):
+        yield "the counts of classes"
+    yield from (
+        one["name"] for one in content.get("columns", ()) if one.get("count") or one["mean"]
+    )
+
+
+def _decision(decision: Decision, usage: Usage, is_logged: bool) -> Iterator[str]:
+    reason = f": {decision.reason}" if decision.reason else ""
+    pending = "" if is_logged else " (not yet in the audit log)"
+    yield f"{_time(decision.decided_at)}: {decision.state} by {decision.by}{reason}{pending}"
+    if decision.state != "approved":
+        return
+    yield f"  data: {decision.data}"
+    if decision.mapping is not None:
+        text = value_text(decision.mapping.model_dump(exclude_defaults=True))
+        yield f"  mapping: {text if len(text) <= 600 else 'see the audit log'}"
+    if decision.trainings is None:
+        yield "  used: the approval has no limit of trainings"
+    else:
+        yield (
+            f"  used: {usage.of(decision, 'trainings')} of {decision.trainings} trainings, "
+            f"{usage.of(decision, 'evaluations')} of {decision.evaluations} evaluations"
+        )
+
+
+def _left(own: StudyOutflow, without_study: StudyOutflow) -> Iterator[str]:
+    yield from (f"{name}: {own.sent[kind]}" for kind, name in _KINDS.items())
+    yield f"held back by the policy: {own.withheld or 'none'}"
+    yield f"runs: {some([*own.runs], 5) or 'none'}"
+    others = [f"{_KINDS[kind]}: {sent.count:,}" for kind, sent in without_study.sent.items()]
+    if others:
+        yield f"Outside any study, the site has sent {'; '.join(others)}."
+    yield "The organiser also learns the site's decisions, and when it is at work."
+
+
+def _budget(own: StudyOutflow, outflow: Outflow, policy: SitePolicy) -> str:
+    if policy.privacy is None:
+        return "none: the site's policy has no [privacy]"
+    total = policy.epsilon_of(sum(study.rho for study in outflow.studies.values()))
+    return (
+        f"epsilon {total:.3g} of {policy.privacy.epsilon:g} is used in this federation, at delta "
+        f"{policy.privacy.delta:g}. This study's updates alone have epsilon "
+        f"{policy.epsilon_of(own.rho):.3g}. The budget does not cover metrics and statistics."
+    )
+
+
+def _time(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at))

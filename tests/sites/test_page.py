@@ -1,0 +1,135 @@
+"""The site's page, in a browser, and what it says has left the site."""
+
+from __future__ import annotations
+
+import json
+import threading
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from fluffle.sites.folder import Invitation
+from fluffle.sites.page.server import SiteServer
+from fluffle.worker.site.audit import AuditLog
+from fluffle.worker.site.studies import Studies
+from tests.browser import chromium
+from tests.integration.processes import wait_until
+from tests.sites.person import Person
+from tests.sites.test_columns import CODE, HEAT, ILL, MAPPING, SEX, proposed
+from tests.sites.test_site import says
+from tests.worker.site.test_studies import tasks as tasks
+
+MARKUP = "<img src=x onerror=document.title=1>"
+
+
+@pytest.fixture
+def page(tasks):
+    server = SiteServer(Path("site"), 0)
+    thread = threading.Thread(target=server.serve)
+    thread.start()
+    yield server
+    server.end()
+    thread.join()
+
+
+def decisions():
+    return [(one.study, one.state, one.by.split()[0]) for one in Studies(Path("site")).decisions()]
+
+
+def test_a_decision_needs_the_secret_the_host_the_origin_the_hash_and_a_name(page):
+    sha256 = proposed().sha256
+    right = {"Authorization": f"Bearer {page.link.partition('#')[2]}", "Origin": page.url}
+    question = {"action": "reject", "sha256": sha256, "federation": "fluffle", "person": "Ada"}
+
+    def status(headers, method="POST", **changes):
+        with closing(HTTPConnection(page.url.removeprefix("http://"))) as connection:
+            sent = {name: text for name, text in (right | headers).items() if text}
+            connection.request(method, "/site", json.dumps(question | changes), sent)
+            return connection.getresponse().status
+
+    for secret in ("", "Bearer ü", "Bearer " + "0" * 64):
+        assert status({"Authorization": secret}) == status({"Authorization": secret}, "GET") == 403
+    for origin in ("", "null", "http://127.0.0.1:1"):
+        assert status({"Origin": origin}) == 403
+    assert status({"Host": "other.invalid", "Origin": "http://other.invalid"}) == 400
+    assert status({}, sha256=sha256[:12]) == status({}, person=" ") == 400
+    assert not decisions()
+    assert status({}) == 200
+    assert decisions() == [(sha256, "rejected", "Ada")]
+    assert Path("site/page.key").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.slow
+def test_a_person_decides_about_the_study_that_was_shown(page, tmp_path):
+    columns = (HEAT | {"meaning": MARKUP}, SEX, ILL)
+    first = proposed(f"{CODE}# {MARKUP}\u202e\n", MARKUP, columns).sha256
+    with chromium(tmp_path) as browser:
+        ada = Person(browser)
+        browser.open(page.url)
+        ada.sees("Open the whole link")
+        browser.open(page.link)
+        ada.sees(f"# {MARKUP}\\u202e")
+        assert ada.reads().count(MARKUP) == 4
+        assert "not connected" in ada.reads()
+        assert browser.evaluate("return [document.images.length, location.hash]") == [0, ""]
+        ada.enters(data="export.csv")
+        ada.decides("Approve", "Ada")
+        ada.sees("does not fit the study in heat, sex")
+        # Another proposal arrives while the confirmation is open
+        Path("site/mapping.toml").write_text(MAPPING)
+        second = proposed(f"{CODE}MORE = 1\n", "The second.").sha256
+        ada.sees("2 waiting")
+        ada.clicks("Approve")
+        ada.sees("approved by Ada")
+        ada.clicks("The second.")
+        ada.sees("+MORE = 1")
+        ada.decides("Reject", "Bo")
+        ada.sees("rejected by Bo")
+        ada.clicks(MARKUP)
+        ada.sees("approved by Ada")
+        ada.decides("Withdraw", "Cy")
+        ada.sees("withdrawn by Cy")
+        size = {"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": False}
+        browser.command("Emulation.setDeviceMetricsOverride", **size)
+        assert browser.evaluate("return document.documentElement.scrollWidth") <= 360
+        loaded = browser.evaluate("return performance.getEntriesByType('resource')")
+        assert all(one["name"].startswith(page.url) for one in loaded)
+        Path("frame.html").write_text(f'<iframe src="{page.link}"></iframe>')
+        browser.open(Path("frame.html"))
+        wait_until(lambda: "frame-ancestors" in "".join(browser.console()))
+    expected = [(first, "approved", "Ada"), (second, "rejected", "Bo"), (first, "withdrawn", "Cy")]
+    assert decisions() == expected
+    assert not Path("has-run").exists()
+
+
+def test_the_report_has_the_budget_control_variates_and_damage(tasks):
+    study = proposed().sha256
+    Path("site/policy.toml").write_text(
+        "steps = { clip_norm = 1.0, noise_std = 9.0 }\nprivacy = { epsilon = 8.0, delta = 1e-5 }"
+    )
+    file = Path("site/audit.jsonl")
+    with closing(AuditLog(file)) as log:
+        update = {"type": "client-update", "bytes": 100, "rho": 0.5}
+        log.add("sending", **update, study=study, control_variate=True)
+        log.add("sending", **update)
+    report = says("site", "report", "site")
+    for text in ("intact, with 3 lines", "with a control variate", "epsilon 7.79 of 8", "5.3."):
+        assert text in report
+    assert "Outside any study, the site has sent updates of the model: 1." in report
+    file.write_text(file.read_text().replace('"bytes": 100', '"bytes": "x"'))
+    assert "NOT INTACT" in says("site", "report", "site", code=1)
+    file.unlink()
+    assert "NOT INTACT" in says("site", "report", "site", code=1)
+
+
+def test_init_takes_a_redrawn_invitation_and_keeps_the_policy(tasks):
+    Invitation("lab-1", "amqp://localhost", "fluffle", "new", policy="[alone]").write(
+        Path("i.json")
+    )
+    assert "has its new password" in says("site", "init", "i.json", "site")
+    assert (Path("site/password").read_text(), Path("site/policy.toml").read_text()) == (
+        "new\n",
+        "",
+    )

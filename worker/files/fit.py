@@ -1,0 +1,228 @@
+"""Reads a site's table as the columns that a study declares, and says how each of them fits.
+
+No code of the study runs here, so a person can see the result before an approval.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.base.errors import printable
+from fluffle.schemas import UserError
+from fluffle.schemas.encoding import ColumnEncoding
+from fluffle.schemas.mapping import ColumnMapping, TableMapping
+from fluffle.schemas.tables.columns import Columns, DeclaredColumn
+from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.spellings import alike, places_among
+from fluffle.worker.files.columns import Column, FileTable
+from fluffle.worker.files.formats import Format, opened, sheet_in
+from fluffle.worker.files.new_rows import only_features
+from fluffle.worker.files.parquet import read_sheet
+from fluffle.worker.files.sheets import same_name
+from fluffle.worker.files.understood import several, some
+
+#: A column may cost this share of the rows. More implausible values are no typing errors.
+MAX_LEFT_OUT = 0.05
+#: Where a reader's message begins to name arguments of read_csv that a mapping does not have.
+_READERS_REMEDY = re.compile(r"\. [^.]*\b(features|categories|drop_rows_with|fill|group)=.*")
+
+
+@dataclass(frozen=True)
+class ColumnFit:
+    """One of the study's columns in a site's table."""
+
+    column: DeclaredColumn
+    #: For the site's people: what the column has, or why it does not fit.
+    text: str
+    #: Numbers, places of categories (NaN: empty), or names of groups. None: it does not fit.
+    values: NDArray[Any] | None = None
+    #: The rows that this column keeps out of the study.
+    left_out: NDArray[np.intp] = field(default_factory=lambda: np.zeros(0, np.intp))
+
+    @property
+    def fits(self) -> bool:
+        """Whether the study can use the column."""
+        return self.values is not None
+
+
+@dataclass(frozen=True)
+class Fit:
+    """A site's table, as a study sees it."""
+
+    file: Path
+    columns: list[ColumnFit]
+    rows: int
+    notes: list[str]
+
+    @property
+    def misfits(self) -> list[str]:
+        """The study's names of the columns that do not fit."""
+        return [one.column.name for one in self.columns if not one.fits]
+
+    @property
+    def kept(self) -> NDArray[np.intp]:
+        """The rows that the study uses."""
+        left_out = np.concatenate([one.left_out for one in self.columns])
+        return np.delete(np.arange(self.rows), left_out)
+
+    @property
+    def verdict(self) -> str:
+        """The result in one sentence."""
+        if self.misfits:
+            return f"{self.file} does not fit the study in {some(self.misfits)}."
+        return f"{self.file} fits: the study uses {len(self.kept):,} of {self.rows:,} rows."
+
+    def check(self) -> None:
+        """Raises: UserError that explains the first column that does not fit."""
+        for one in self.columns:
+            if not one.fits:
+                raise UserError(printable(f"{self.verdict} {one.column.name}: {one.text}", 1500))
+
+
+def fit_of(file: Path, columns: Columns, mapping: TableMapping | None) -> Fit:
+    """Reads a table. Raises: UserError if the file is none."""
+    mapping = mapping or TableMapping()
+    entries = {column.name: mapping.of(column.name) for column in columns}
+    rules = {one.name: _rule(one, entries[one.name]) for one in columns}
+    expected = [rule for name, rule in rules.items() if not entries[name].absent]
+    table = _table_in(file, [rule.column.name for rule in expected], mapping)
+    table.use([rule for rule in expected if _has(table, rule.column.name)])
+    fits = []
+    for column in columns:
+        try:
+            fits.append(_column_fit(table, column, entries[column.name], rules[column.name]))
+        except UserError as error:
+            remedy = ". If the cell stands for no value, add it to missing = […] in the mapping."
+            fits.append(ColumnFit(column, _READERS_REMEDY.sub(remedy, str(error))))
+    notes = [_READERS_REMEDY.sub("", doubt) for doubt in table.doubts]
+    notes += [f"left out: {kind} ({count:,}×)" for kind, count in table.left_out.items()]
+    if others := [name for name in mapping.columns if name not in entries]:
+        notes.append(f"the mapping also has {some(others)}, which this study does not declare")
+    return Fit(file, fits, len(table.rows), notes)
+
+
+def _table_in(file: Path, names: list[str], mapping: TableMapping) -> FileTable:
+    if file.exists() and not file.is_file():
+        raise UserError(f"{file} is no file. The study needs one table: name its file as the data.")
+    form = Format(mapping.delimiter, mapping.encoding, mapping.sheet, None)
+    if file.suffix.lower() not in (".parquet", ".pq"):
+        sheet = opened(file, partial(sheet_in, wanted=names, form=form, is_alone=True))
+    elif any(form):
+        raise UserError(f"The mapping's delimiter, encoding and sheet do not apply to {file}.")
+    else:
+        sheet = opened(file, read_sheet)
+    return FileTable(file.name, sheet, only_features((), mapping.decimal))
+
+
+def _has(table: FileTable, name: str) -> bool:
+    return same_name(name) in map(same_name, table.sheet.names)
+
+
+def _rule(column: DeclaredColumn, entry: ColumnMapping) -> Rule:
+    """Returns a rule that takes empty cells, so that they can be counted."""
+    words = None if column.range else (*entry.codes, *(column.categories or ()))
+    name = entry.name or column.name
+    return Rule(ColumnEncoding(name=name, categories=words, missing=entry.missing), ("fill",))
+
+
+def _column_fit(
+    table: FileTable, column: DeclaredColumn, entry: ColumnMapping, rule: Rule
+) -> ColumnFit:
+    """Raises: UserError if the column does not fit."""
+    _check_entry(column, entry)
+    values = np.full(len(table.rows), np.nan, np.float32)
+    if entry.absent:
+        return ColumnFit(column, "absent: all cells count as empty", values)
+    name = rule.column.name
+    if not _has(table, name):
+        raise UserError(
+            f'the table has no column {name!r}. Write its name into the mapping, as name = "…". '
+            f"The table has {some(table.sheet.names, 20)}."
+        )
+    if column.role == "group":
+        groups = table[name].identifiers("group")
+        return ColumnFit(column, f"{name}: {len(np.unique(groups)):,} different", groups)
+    has_value, cells = table[name].present(rule)
+    if has_value.any():
+        values[has_value] = (_numbers if column.range else _places)(cells, column, entry)
+    text = f"{name}: {_summary(column, values)}"
+    left_out = _left_out(column, values, text)
+    if len(left_out):
+        text += f"; left out as empty or implausible: {several(len(left_out), 'row')}"
+    return ColumnFit(column, text, values, left_out)
+
+
+def _check_entry(column: DeclaredColumn, entry: ColumnMapping) -> None:
+    if entry.absent and not column.may_be_empty:
+        raise UserError("the mapping says absent, but the study needs this column's values.")
+    if entry.converts and not column.range:
+        raise UserError("the mapping converts numbers, but the study has none in this column.")
+    if entry.missing and column.role == "group":
+        raise UserError("the mapping has missing, but each row needs a group.")
+    categories = column.categories or ()
+    if wrong := [word for word in entry.codes.values() if word not in categories]:
+        raise UserError(
+            f"the mapping's codes lead to {wrong[0]!r}, but the study has "
+            f"{some(categories) or 'no categories here'}. Write the site's code first."
+        )
+
+
+def _numbers(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
+    numbers, unit = cells.numbers()
+    if unit and column.unit and alike(unit) != alike(column.unit) and not entry.converts:
+        raise UserError(
+            f"the cells have the unit {unit}, but the study has {column.unit}. Write divide_by or "
+            "multiply_by into the mapping."
+        )
+    return (numbers.astype(np.float64) - entry.subtract) * entry.multiply_by / entry.divide_by
+
+
+def _places(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
+    """With codes, only these count: the site's 1 need not be the study's 1."""
+    categories = column.categories or ()
+    codes = entry.codes or {category: category for category in categories}
+    words, rows = cells.words()
+    found = places_among(words, [*codes])
+    if unknown := [repr(word) for word, at in zip(words, found, strict=True) if at is None]:
+        raise UserError(
+            f"the table has {some(unknown, 5)}, but only {some([*codes])} are known. Add each to "
+            "codes = {…} in the mapping, or to missing = […] if it stands for no value."
+        )
+    places = np.array([categories.index(category) for category in codes.values()])
+    return np.asarray(places[np.array(found)][rows])
+
+
+def _summary(column: DeclaredColumn, values: NDArray[np.float32]) -> str:
+    present = values[~np.isnan(values)]
+    parts = [f"{(present == at).sum():,} {one}" for at, one in enumerate(column.categories or ())]
+    if column.range and len(present):
+        parts = [f"{present.min():g} to {present.max():g}", f"median {np.median(present):g}"]
+    if empty := len(values) - len(present):
+        parts.append(f"{empty:,} empty")
+    return some(parts, 12)
+
+
+def _left_out(column: DeclaredColumn, values: NDArray[np.float32], text: str) -> NDArray[np.intp]:
+    """Returns the rows without a usable value. Raises: UserError if there are too many."""
+    is_empty = np.isnan(values)
+    low, high = column.range or (0, len(column.categories or ()))
+    rounding = 1e-6 * max(abs(low), abs(high))  # of a converted value at the end of the range
+    is_outside = (values < low - rounding) | (values > high + rounding)
+    if is_outside.sum() > MAX_LEFT_OUT * (~is_empty).sum():
+        raise UserError(
+            f"{text}. {is_outside.sum():,} values are not within {low:g} to {high:g}. If the unit "
+            f"is not {column.unit or 'the same'}, write divide_by or multiply_by into the mapping. "
+            "If a number stands for no value, add it to missing = […]."
+        )
+    if column.may_be_empty:
+        return np.flatnonzero(is_outside)
+    if is_empty.mean() > MAX_LEFT_OUT:
+        raise UserError(f"{text}. The study needs a value in {1 - MAX_LEFT_OUT:.0%} of the rows.")
+    return np.flatnonzero(is_outside | is_empty)
