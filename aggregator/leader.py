@@ -464,7 +464,7 @@ class Leader:
             case Finish(status, detail, unused, unfinished):
                 if self._last is not None:
                     ledger.check_lead()
-                    publish_best(ledger, self._last, self._port.publish_model)
+                    publish_best(ledger, self._last, self._send_model)
                 ledger.finish(status, detail, unused, self._intake.unacked, elapsed_s, unfinished)
                 self._intake.ack()
                 self.outcome = status
@@ -531,10 +531,13 @@ class Leader:
             limit = 0 if self._experiment.has_site_rounds else self._experiment.max_staleness
             if limit is not None:
                 headers[MAX_STALENESS] = limit
-        envelope = Envelope.of(model, headers)
-        has_withdrawn = self._experiment.residents and self._ledger.withdrawn()
+        return Envelope.of(model, headers)
+
+    def _send_model(self, envelope: Envelope) -> None:
         # Every mailbox gets what is published, also that of a site which has withdrawn.
-        return replace(envelope, on_request=True) if has_withdrawn else envelope
+        if self._experiment.residents and self._ledger.withdrawn():
+            envelope = replace(envelope, on_request=True)
+        self._port.publish_model(envelope)
 
     def _traffic(self, delivery: Delivery) -> Traffic:
         """Returns the traffic of the current message, including the models that its sender
@@ -573,7 +576,7 @@ class Leader:
             )
         if model.final and self._experiment.evaluation.every_updates:
             _log.info(f"version {model.version} is the last version; waiting for its evaluation")
-        self._port.publish_model(envelope)
+        self._send_model(envelope)
 
 
 def _sender(delivery: Delivery) -> str:

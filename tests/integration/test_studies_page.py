@@ -197,6 +197,7 @@ def examples_of(site: str, run: str) -> set[int]:
         return {n for (n,) in ledger.query("SELECT examples FROM updates WHERE client = ?", site)}
 
 
+@pytest.mark.filterwarnings("error:the data frame")
 def test_three_hospitals_serve_two_studies(reader: Reader, tmp_path: Path) -> None:
     # Given three hospitals without a task, whose sites are started once
     reader.types("--no-pool --api $API")
@@ -325,7 +326,7 @@ def a_site_withdraws(reader: Reader) -> None:
     losses = [site["metrics"]["loss"] for site in run["sites"] if not site["withdrawn"]]
     assert run["metrics"]["loss"] == pytest.approx(np.mean(losses))
     wait_until(lambda: logged("south", "received")[-1]["version"] == 12)
-    assert logged("south", "received")[-1]["type"] == "model-notice"
+    assert logged("south", "received")[-1]["without_weights"]
     # And west's refusal is solved
     assert [one["client"] for one in run["failed_clients"]] == ["south"]
 

@@ -643,6 +643,8 @@ def _about(envelope: Envelope) -> dict[str, object]:
     headers = message.headers()
     names = ("run_id", "version", "base_version", HEADER, AUC_BINS)
     shown: dict[str, object] = {name: headers[name] for name in names if name in headers}
+    if isinstance(message, GlobalModel) and not message.tensors:
+        shown["without_weights"] = True
     if isinstance(message, Evaluation | ClientUpdate):
         shown["content"] = {"metrics": message.metrics, "examples": message.examples}
     if isinstance(message, GlobalModel):

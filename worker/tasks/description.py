@@ -97,7 +97,8 @@ def facts_without_sites(plan: Plan) -> ExampleFacts:
     with reading(at_site=True, without_files=True):
         own = load_task(plan, is_shared=False)  # a task keeps the rows that it has read
         with users_code(own):
-            return _facts_of_part(own, "dataset", examples_of(own, "dataset"), [])
+            facts = _facts_of_part(own, "dataset", examples_of(own, "dataset"), [])
+    return facts.model_copy(update={"summaries": {}})  # those of made-up rows
 
 
 def _check_order_of_classes(readings: dict[str, Reading]) -> None:
