@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from fluffle.aggregator.ledger.provenance import ARCHITECTURE, CODE, changed_file, stages_of
-from fluffle.aggregator.ledger.record import data_of
+from fluffle.aggregator.ledger.record import data_of, first_start
 from fluffle.aggregator.ledger.seal import hash_of
 from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.base.errors import describe
@@ -97,7 +97,8 @@ def plan_of_run(folder: Path, places: Places) -> Iterator[Plan]:
             if code not in folders:
                 stack.enter_context(imported_from(code, stage.code))
                 data = data or _folder_of_changed(folders, stage, code)
-        stack.enter_context(reading_as(stage.data, experiment.task.name, data or code))
+        started = first_start(folder)
+        stack.enter_context(reading_as(stage.data, experiment.task.name, data or code, started))
         yield Plan.of(experiment, "delta", code=code, data=data)
 
 

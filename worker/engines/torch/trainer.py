@@ -196,7 +196,7 @@ class TorchTrainer(ModelTrainer):
                 means = self._add_gradients(parts, 1.0)
                 loss = sum(float(one.value) for one in means)
                 gradient = sum(p.grad.sum() for p in self._parameters if p.grad is not None)
-                weighed = sum(float(one.value) for one in means if one.weight)
+                weighed = sum(float(one.value) for one in means if float(one.weight))
                 if not math.isfinite(weighed + gradient):
                     raise UserError(
                         f"the {'gradient' if math.isfinite(loss) else 'loss'} is not finite for a "
