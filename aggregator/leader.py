@@ -61,6 +61,7 @@ from fluffle.aggregator.task_headers import task_headers, warn_if_unchecked
 from fluffle.base.errors import UserError, printable
 from fluffle.base.saved import saved
 from fluffle.broker import AggregatorPort, Delivery, Envelope
+from fluffle.broker.transport import WHOLE
 from fluffle.schemas import (
     Assignment,
     ClientUpdate,
@@ -79,6 +80,7 @@ from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.messages import MAX_STALENESS, FromWorker
 from fluffle.schemas.run_status import SITE_REPORTED_S, TRAINED_ON
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
+from fluffle.schemas.stored import sends_whole_models
 from fluffle.schemas.studies import RATIONED
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.verdicts import (
@@ -122,6 +124,9 @@ class Leader:
         #: The way in which the run ended. None during the run.
         self.outcome: str | None = None
         self.presence = Presence(run.now)
+        transfer = coordinator.experiment.transfer
+        whole_models = transfer.whole_models if transfer else None
+        self._sends_whole_models = sends_whole_models(whole_models, ledger.meta)
         self._experiment = coordinator.experiment
         self._ledger = ledger
         self._port = port
@@ -531,6 +536,8 @@ class Leader:
             limit = 0 if self._experiment.has_site_rounds else self._experiment.max_staleness
             if limit is not None:
                 headers[MAX_STALENESS] = limit
+        if self._sends_whole_models:
+            headers[WHOLE] = 1
         return Envelope.of(model, headers)
 
     def _send_model(self, envelope: Envelope) -> None:

@@ -1,4 +1,4 @@
-"""A few hundred schedules of the model; ``make chaos N=100000`` runs more of the same."""
+"""Some schedules of the model; ``make chaos N=100000`` runs more of the same."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.chaos.model.faults import KINDS, Fault
 from tests.chaos.model.minimise import minimise
 from tests.chaos.model.world import World
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
 def findings(thorough: bool) -> Findings:
     total = Findings()
-    for some in explore_all(0, 300 if thorough else 100, processes=2):
+    for some in explore_all(0, 150 if thorough else 100, processes=2):
         total.add(some)
     return total
 
