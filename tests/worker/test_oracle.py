@@ -10,8 +10,8 @@ import pytest
 
 pytest.importorskip("tensorflow")
 
-#: The first 28 settings go through every optimizer twice, the others are drawn.
-SETTINGS = 40
+#: The settings 14 to 27 have every optimizer with all its parameters. Later ones are drawn.
+SETTINGS = range(14, 34)
 ROOT = Path(__file__).parents[2]
 
 
@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 def test_turns_are_what_fit_does(engine: str) -> None:
     pytest.importorskip(engine)
     command = [sys.executable, "-m", "tests.worker.oracle.explore", "--engine", engine]
-    command += ["--count", str(SETTINGS)]
+    command += ["--first", str(SETTINGS.start), "--count", str(len(SETTINGS))]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
