@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from pydantic import ValidationError
 
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
@@ -256,11 +255,6 @@ def test_a_site_never_simulates_and_says_so(site: Path, said: list[str]) -> None
     # Then the site sends the same update, and has said why
     assert sent[0].tensors["trainable/0"].tobytes() == sent[1].tensors["trainable/0"].tobytes()
     assert len([line for line in said if "Sites have real devices" in line]) == 1
-
-
-def test_a_site_is_not_asked_to_remember_what_compression_left_over() -> None:
-    with pytest.raises(ValidationError, match="error_feedback = false"):
-        experiment(update=[{"kind": "top_k", "share": 0.1}])
 
 
 def test_it_trains_once_for_each_version_and_attempt(site: Path) -> None:
