@@ -332,6 +332,8 @@ def a_site_withdraws(reader: Reader) -> None:
 
 
 def the_officer_gets_one_page(reader: Reader, person: Person) -> None:
+    says("site", "leave", "west")
+    person.sees("The site does not run")
     person.clicks("Result")
     person.sees("95 % interval")
     person.clicks("What has left")

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.sites.folder import Invitation
 from fluffle.sites.page.server import SiteServer
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.studies import Studies
@@ -122,14 +121,3 @@ def test_the_report_has_the_budget_control_variates_and_damage(tasks):
     assert "NOT INTACT" in says("site", "report", "site", code=1)
     file.unlink()
     assert "NOT INTACT" in says("site", "report", "site", code=1)
-
-
-def test_init_takes_a_redrawn_invitation_and_keeps_the_policy(tasks):
-    Invitation("lab-1", "amqp://localhost", "fluffle", "new", policy="[alone]").write(
-        Path("i.json")
-    )
-    assert "has its new password" in says("site", "init", "i.json", "site")
-    assert (Path("site/password").read_text(), Path("site/policy.toml").read_text()) == (
-        "new\n",
-        "",
-    )

@@ -145,7 +145,12 @@ def test_an_invitation_has_all_that_a_site_needs_and_is_for_it_alone(tmp_path: P
     )
     assert "has a new password" in again
     assert Invitation.read(out).password not in {found.password, ""}
+    policy = tmp_path / "site" / "policy.toml"
+    policy.write_text("[alone]")
+    assert "has its new password" in says("site", "init", out, tmp_path / "site")
+    assert (tmp_path / "site" / "password").read_text().strip() == Invitation.read(out).password
     # And no folder is written over
+    assert policy.read_text() == "[alone]"
     with pytest.raises(UserError, match="already has the site lab-1, so nothing was changed"):
         CliRunner().invoke(
             app, ["site", "init", str(out), str(tmp_path / "site")], catch_exceptions=False

@@ -101,8 +101,8 @@ def approve(
     """Allow exactly this study's code and settings to run on these data. A running site needs no
     restart. Read the study first: its code can do all that the site's user can do.
 
-    data: The file or folder that the study's task reads as self.data_dir. For a site in a
-        container: its path here or in the container.
+    data: The file or folder that the study's task reads as self.data_dir; with declared
+        columns, the table's file. For a site in a container: its path here or in the container.
     trainings: How many updates may leave from now on. Default: as many as the proposal asks for.
     evaluations: How many results on held-out examples may leave. Default: as many as trainings.
     """

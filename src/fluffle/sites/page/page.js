@@ -129,7 +129,6 @@ function drawStudy(study) {
 
 function resetForms() {
   $("study").hidden = false;
-  $("done").textContent = "";
   $("data").value = shown.data;
   $("mapping").value = "";
   for (const one of document.querySelectorAll(".of-table")) one.hidden = !shown.columns.length;
@@ -146,6 +145,7 @@ function drawFit({ lines = [], columns = [] } = {}) {
 }
 
 function openTab(name) {
+  $("done").textContent = "";
   for (const button of $("tabs").children) {
     button.setAttribute("aria-current", button.value === name);
     $(button.value).hidden = button.value !== name;
