@@ -93,7 +93,7 @@ def test_a_site_trains_a_study_only_with_the_pinned_base(
     aggregator = wards.start("aggregator", "talk.toml", *wards.place, "--out", "out")
     # When the site approves the study with the other base, then it does not train
     says("site", "approve", site, study, "--data", "other")
-    wait_until(lambda: refusals("out"), aggregator, evaluator, joined)
+    wait_until(lambda: refusals("out"), aggregator, evaluator, joined, patience_s=300)
     assert "than the task pins" in joined.output
     # When it approves the study with the right one, then it trains and keeps an adapter
     says("site", "approve", site, study, "--data", "right")

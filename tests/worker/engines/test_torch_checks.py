@@ -26,6 +26,12 @@ TAGGED = (
 )
 
 
+@pytest.fixture(autouse=True)
+def same_weights() -> None:
+    """Fluffle compares losses, and with some random weights two of them are equal by chance."""
+    torch.manual_seed(0)
+
+
 def task_of(model: Any = flat, data: Any = DATA, **arguments: Any) -> Any:
     return fl.torch_task(model, data, data, **arguments)
 
@@ -127,10 +133,10 @@ def test_loaders_may_divide_one_data_set() -> None:
 
 
 LOADER = DataLoader(ITEMS, 8)
-BINARY = {"model": flat(1), "loss": nn.BCEWithLogitsLoss()}
-HINGE = {"model": flat(1), "data": (X, Y % 2), "metrics": ["f1"]}
+BINARY = {"model": lambda: flat(1), "loss": nn.BCEWithLogitsLoss()}
+HINGE = {"model": lambda: flat(1), "data": (X, Y % 2), "metrics": ["f1"]}
 HINGE["loss"] = lambda o, y: (1 - o[:, 0] * (2 * y - 1)).relu().mean()
-RARE = {"model": flat(1), "data": (X, (torch.arange(40) % 20 == 0).float()[:, None])}
+RARE = {"model": lambda: flat(1), "data": (X, (torch.arange(40) % 20 == 0).float()[:, None])}
 #: The words of a refusal: the arguments that cause it, and those that follow its advice.
 REFUSALS = {
     "Set training.batch_size = 5": ({"data": DataLoader(ITEMS, 5)}, {"data": LOADER}),
@@ -141,7 +147,7 @@ REFUSALS = {
     "the same batch_size": ({"data": [LOADER, DataLoader(ITEMS)]}, {"data": [LOADER] * 2}),
     "label 2, but .* 0 to 1": (BINARY | {"data": (X, Y % 2 + 1)}, {"data": (X, Y == 2)}),
     "label 255": (
-        BINARY | {"model": flat(2), "data": [(X[0], torch.tensor([0, 255]))] * 4},
+        BINARY | {"model": lambda: flat(2), "data": [(X[0], torch.tensor([0, 255]))] * 4},
         {"data": [(X[0], torch.tensor([0, 1]))] * 4},
     ),
     "labels -1 and 1": (BINARY | {"loss": nn.SoftMarginLoss()}, {"data": (X, Y % 2 * 2 - 1)}),
