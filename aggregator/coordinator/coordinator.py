@@ -534,7 +534,9 @@ class Coordinator:
             yield from self._finish("failed", why, now)
             return
         has_counted = answer.client in self.admission.residents
-        may_be_gone = isinstance(answer, ClientFailed) and not has_counted
+        may_be_gone = isinstance(answer, ClientFailed) and (
+            not has_counted or answer.reason.startswith(WITHDRAWN)
+        )
         if may_be_gone or answer.base_version == self.version:
             self.turns.leave_site_out(answer.client, until_it_answers=may_be_gone)
             yield from self._issue(now)

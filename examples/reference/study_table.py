@@ -23,4 +23,5 @@ class Stay(fl.ArrayTask):
 Path("stays.csv").write_text("sex,days\nf,2\nm,5\n")
 sex = {"name": "sex", "categories": ["f", "m"]}
 days = {"name": "days", "role": "target", "range": [0, 365]}
-fl.run(task=Stay, data="stays.csv", columns=[sex, days], clients=1, versions=1)
+run = fl.run(task=Stay, data="stays.csv", columns=[sex, days], clients=1, versions=1)
+print(run.encoding.inputs)  # ('sex=f', 'sex=m')
