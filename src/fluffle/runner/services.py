@@ -161,7 +161,7 @@ def _simulated(
     """Returns the run under the virtual clock. A stopped run continues from its checkpoint."""
     from fluffle.simulation.resuming import resumption_of
     from fluffle.simulation.schedule import chosen_interval_s
-    from fluffle.simulation.virtual import VirtualRun, takes_time
+    from fluffle.simulation.virtual import VirtualRun, check_deadline_comes, takes_time
     from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.engines.runtime import configure
 
@@ -169,6 +169,7 @@ def _simulated(
     resumption = resumption_of(run)
     run = resumption.run
     if not takes_time(run.experiment):
+        check_deadline_comes(run.experiment)
         # A first run has no devices yet, and nothing is wrong with it.
         expects_time = run.experiment.devices is not None or run.experiment.experiment.max_minutes
         _log.log(

@@ -32,6 +32,7 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.executors.interface import Elsewhere
 from fluffle.helper.service import own_helper
 from fluffle.schemas import Experiment, GlobalModel, Plan, Tensors, UserError
+from fluffle.schemas.consistency.decisions import UNIFORM
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.simulation.arrivals import Arrivals
 from fluffle.simulation.checkpoints import About, Checkpoint, save
@@ -341,6 +342,22 @@ def _cached(coordinator: Coordinator) -> Tensors:
     """
     state = coordinator.buffer.state if is_built_in(coordinator.experiment) else {}
     return {key: array for key, array in state.items() if key.startswith(PREFIX)}
+
+
+def check_deadline_comes(experiment: Experiment) -> None:
+    """Raises: UserError if clients whose turns take no time would train for ever at time 0."""
+    participation = experiment.participation
+    clients_never_wait = (
+        participation.mode == "concurrent"
+        and participation.selection == UNIFORM
+        and not (participation.once_per_version or experiment.secure_aggregation)
+        and is_built_in(experiment)
+    )
+    if clients_never_wait and experiment.aggregation.trigger == "deadline":
+        raise UserError(
+            "aggregation.trigger = 'deadline' waits for a time that never comes, because trainings "
+            "take no virtual time. Set devices.seconds_per_example, or use the real clock."
+        )
 
 
 def takes_time(experiment: Experiment) -> bool:
