@@ -31,6 +31,8 @@ class ColumnEncoding(BaseModel, frozen=True, extra="forbid"):
     standardize: tuple[FiniteFloat, Annotated[FiniteFloat, Field(gt=0)]] | None = None
     #: The unit in the cells of the training data, such as "kg".
     unit: str = ""
+    #: The lowest and the highest plausible number, if a study has declared them.
+    range: tuple[FiniteFloat, FiniteFloat] | None = None
 
     @model_validator(mode="after")
     def _check_kind(self) -> Self:
@@ -82,6 +84,8 @@ class Encoding(BaseModel, frozen=True, extra="forbid"):
     #: The names of the target's classes, in the order of their numbers. () for numbers.
     classes: tuple[str, ...] = ()
     format: TableFormat | None = None
+    #: Only in a site's file: whether the site's table has needed a mapping.
+    mapped: bool = False
 
     @classmethod
     def plain(cls, columns: tuple[str, ...]) -> Self:

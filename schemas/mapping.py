@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal
 
 from pydantic import BaseModel, FiniteFloat
@@ -45,3 +46,7 @@ class TableMapping(BaseModel, frozen=True, extra="forbid"):
     def of(self, column: str) -> ColumnMapping:
         """Returns the entry for one of the study's columns."""
         return self.columns.get(column, ColumnMapping())
+
+    def own_names(self, columns: Iterable[str]) -> list[str]:
+        """Returns the site's names for those of the study's columns that it has."""
+        return [self.of(name).name or name for name in columns if not self.of(name).absent]

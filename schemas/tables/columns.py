@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, model_validator
 
-from fluffle.schemas.encoding import MAX_CATEGORIES, ColumnEncoding
+from fluffle.schemas.encoding import MAX_CATEGORIES, ColumnEncoding, Encoding
 from fluffle.schemas.table import Table
 
 #: The columns travel in the head of each model, which must also have room for their means.
@@ -106,6 +106,7 @@ class DeclaredColumn(Table):
             fill=self.standardize[0] if self.standardize and self.may_be_empty else None,
             mark_missing=self.may_be_empty,
             standardize=self.standardize,
+            range=self.range,
         )
 
 
@@ -131,6 +132,22 @@ def with_earlier_scales(columns: Columns, earlier: Columns) -> Columns:
     """Returns the columns. One without a scale gets that of the same column in ``earlier``."""
     scaled = dict(zip(without_scales(earlier), earlier, strict=True))
     return tuple(scaled.get(column, column) for column in columns)
+
+
+def with_scales_of(columns: Columns, encoding: Encoding) -> Columns:
+    """Returns the columns. One without a scale gets that of its name in a model's encoding."""
+    scales = {one.name: one.standardize for one in encoding.columns if one.standardize}
+    return tuple(
+        one.scaled(*scales[one.name]) if one.lacks_scale and one.name in scales else one
+        for one in columns
+    )
+
+
+def encoding_of(columns: Columns) -> Encoding:
+    """Returns the encoding that ``StudyTable`` applies at sites."""
+    inputs = tuple(one.completed().encoding for one in columns if one.role == "input")
+    target = next(one for one in columns if one.role == "target")
+    return Encoding(columns=inputs, classes=target.categories or ())
 
 
 def scales_of(columns: Columns | None) -> dict[str, list[float]]:

@@ -129,7 +129,7 @@ def test_sites_run_as_their_readme_says(
         else:
             report = says(*words)
     # Then the run has come to its end, and has learned
-    assert "used: 10 of 20 trainings" in report
+    assert "of 20 trainings" in report  # without rounds, the number depends on the site's speed
     assert json.loads(says("status", "runs/sites", "--json"))["run"]["metrics"]["accuracy"] > 0.7
 
 

@@ -271,6 +271,11 @@ def the_model_is_that_of_clean_tables(reader: Reader) -> None:
     np.testing.assert_allclose(run.predict(rows[~rows.patient.map(is_held_out)]), risks, atol=1e-5)
     # The best version has the highest AUC of all patients
     reader.types("fluffle export")
+    at_site = at_west / "model.encoding.json"
+    x = fl.read_inputs("data/west.csv", like=at_site, mapping="west/mapping.toml")
+    np.testing.assert_allclose(x, fl.read_inputs(rows, like="readmit.encoding.json"), atol=1e-4)
+    with pytest.raises(fl.UserError, match="has trained with a mapping"):
+        fl.read_inputs("data/west.csv", like=at_site)
     w = np.load("readmit.npz")["trainable/w"]
     parts = [clean(site, "readmitted", at_west) for site in HOSPITALS]
     exact = auc_of(w, *map(np.concatenate, zip(*parts, strict=True)))

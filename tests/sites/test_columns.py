@@ -12,11 +12,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fluffle import read_inputs
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.config.experiment_file import experiment_of
+from fluffle.runner.initial_weights import scaled_as
 from fluffle.schemas import GlobalModel, Plan, RunStamp, UserError
 from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.mapping import TableMapping
+from fluffle.schemas.tables.columns import encoding_of
 from fluffle.sites.proposals import study_of
 from fluffle.worker.files.fit import fit_of
 from fluffle.worker.site.audit import AuditLog
@@ -75,6 +78,37 @@ def test_each_form_of_an_export_gives_the_clean_values():
         assert found.verdict.endswith("uses 60 of 60 rows."), found
         values = np.column_stack([one.values for one in found.columns])
         np.testing.assert_allclose(values, [[37, 1, 0], [45, 0, 1], [35, np.nan, 0]] * 20, 1e-6)
+
+
+def trained_encoding():
+    columns = experiment(task=task_with(HEAT | {"standardize": [37, 2]}, SEX, ILL)).task.columns
+    return encoding_of(columns)
+
+
+def test_new_rows_of_an_export_get_the_inputs_of_training():
+    like = trained_encoding()
+    Path("mapping.toml").write_text(MAPPING)
+    Path("new.csv").write_text("Geschlecht;Temp\n1;98,6\nNA;95\n")
+    for table in ("new.csv", pd.read_csv("new.csv", sep=";", decimal=",")):
+        x = read_inputs(table, like=like, mapping="mapping.toml")
+        np.testing.assert_allclose(x, [[0, 0, 1, 0], [-1, 0, 0, 1]], atol=1e-5)
+    Path("new.csv").write_text("Geschlecht;Temp\n1;98,6\n2;\n")
+    with pytest.raises(UserError, match="heat is empty in 1 row"):
+        read_inputs("new.csv", like=like, mapping="mapping.toml")
+    with pytest.warns(UserWarning, match="heat is not within 30 to 45 in 1 row"):
+        read_inputs(pd.DataFrame({"heat": [98.6], "sex": ["f"]}), like=like)
+
+
+def test_a_first_model_keeps_its_scales(caplog):
+    new = experiment(task=task_with(HEAT, SEX, ILL))
+    assert scaled_as(Path("first.npz"), new).task == new.task
+    assert "new means and deviations" in caplog.text
+    Path("first.encoding.json").write_text(trained_encoding().as_json())
+    assert scaled_as(Path("first.npz"), new).task.columns[0].standardize == (37, 2)
+    assert "another encoding" not in caplog.text
+    swapped = experiment(task=task_with(HEAT, SEX | {"categories": ["m", "f"]}, ILL))
+    scaled_as(Path("first.npz"), swapped)
+    assert "another encoding" in caplog.text
 
 
 def test_a_few_implausible_rows_are_left_out_and_named():

@@ -96,6 +96,7 @@ def _of_encodings(own: Description, other: Description, other_name: str) -> str 
 
 def _encoded(description: Description) -> set[ColumnEncoding]:
     columns = description.encoding.columns if description.encoding else ()
+    columns = tuple(one.model_copy(update={"range": None}) for one in columns)  # changes no input
     return {column for column in columns if column != ColumnEncoding(name=column.name)}
 
 

@@ -16,16 +16,15 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.schemas.encoding import ColumnEncoding
+from fluffle.schemas.encoding import ColumnEncoding, Encoding
 from fluffle.schemas.mapping import ColumnMapping, TableMapping
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn
-from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.raw_table import RawTable, Rule
 from fluffle.worker.data.spellings import alike, places_among
 from fluffle.worker.files.columns import Column, FileTable
 from fluffle.worker.files.formats import Format, opened, sheet_in
-from fluffle.worker.files.new_rows import only_features
 from fluffle.worker.files.parquet import read_sheet
-from fluffle.worker.files.sheets import same_name
+from fluffle.worker.files.sheets import only_features, same_name
 from fluffle.worker.files.understood import several, some
 
 #: A column may cost this share of the rows. More implausible values are no typing errors.
@@ -92,20 +91,59 @@ def fit_of(file: Path, columns: Columns, mapping: TableMapping | None) -> Fit:
     entries = {column.name: mapping.of(column.name) for column in columns}
     rules = {one.name: _rule(one, entries[one.name]) for one in columns}
     expected = [rule for name, rule in rules.items() if not entries[name].absent]
-    table = _table_in(file, [rule.column.name for rule in expected], mapping)
+    table = _table_in(file, mapping.own_names(entries), mapping)
     table.use([rule for rule in expected if _has(table, rule.column.name)])
     fits = []
     for column in columns:
         try:
             fits.append(_column_fit(table, column, entries[column.name], rules[column.name]))
         except UserError as error:
-            remedy = ". If the cell stands for no value, add it to missing = […] in the mapping."
-            fits.append(ColumnFit(column, _READERS_REMEDY.sub(remedy, str(error))))
+            fits.append(ColumnFit(column, _for_mapping(error)))
     notes = [_READERS_REMEDY.sub("", doubt) for doubt in table.doubts]
+    notes = [one.replace("empty these cells", "add it to the mapping's missing") for one in notes]
     notes += [f"left out: {kind} ({count:,}×)" for kind, count in table.left_out.items()]
     if others := [name for name in mapping.columns if name not in entries]:
         notes.append(f"the mapping also has {some(others)}, which this study does not declare")
     return Fit(file, fits, len(table.rows), notes)
+
+
+def mapped_inputs(table: FileTable, like: Encoding, mapping: TableMapping) -> RawTable:
+    """Returns all of a site's new rows in the study's codes and units. Raises: UserError."""
+    if not all(one.range or one.categories for one in like.columns):
+        raise UserError("mapping= needs the model of a study with task.columns.")
+    columns = [
+        DeclaredColumn.model_construct(
+            name=one.name, range=one.range, categories=one.categories, may_be_empty=one.mark_missing
+        )
+        for one in like.columns
+    ]
+    entries = [(column, mapping.of(column.name)) for column in columns]
+    table.use([_rule(column, entry) for column, entry in entries if not entry.absent])
+    values = []
+    for column, entry in entries:
+        try:
+            _check_entry(column, entry)
+            values.append(_values(table, column, entry))
+        except UserError as error:
+            raise UserError(f"{column.name}: {_for_mapping(error)}") from None
+        if not column.may_be_empty and (empty := int(np.isnan(values[-1]).sum())):
+            raise UserError(
+                f"{column.name} is empty in {several(empty, 'row')} of {table.source}, but the "
+                "model needs it. Fill these cells, or remove the rows."
+            )
+    words = tuple(column.categories or () for column in columns)
+    return RawTable(np.column_stack(values), words, tuple(map(Rule, like.columns)))
+
+
+def is_outside(values: NDArray[np.float32], low: float, high: float) -> NDArray[np.bool_]:
+    """Returns which values are not within a range."""
+    rounding = 1e-6 * max(abs(low), abs(high))  # of a converted value at the end of the range
+    return (values < low - rounding) | (values > high + rounding)
+
+
+def _for_mapping(error: UserError) -> str:
+    remedy = ". If the cell stands for no value, add it to missing = […] in the mapping."
+    return _READERS_REMEDY.sub(remedy, str(error))
 
 
 def _table_in(file: Path, names: list[str], mapping: TableMapping) -> FileTable:
@@ -137,9 +175,8 @@ def _column_fit(
 ) -> ColumnFit:
     """Raises: UserError if the column does not fit."""
     _check_entry(column, entry)
-    values = np.full(len(table.rows), np.nan, np.float32)
     if entry.absent:
-        return ColumnFit(column, "absent: all cells count as empty", values)
+        return ColumnFit(column, "absent: all cells count as empty", _values(table, column, entry))
     name = rule.column.name
     if not _has(table, name):
         raise UserError(
@@ -149,14 +186,21 @@ def _column_fit(
     if column.role == "group":
         groups = table[name].identifiers("group")
         return ColumnFit(column, f"{name}: {len(np.unique(groups)):,} different", groups)
-    has_value, cells = table[name].present(rule)
-    if has_value.any():
-        values[has_value] = (_numbers if column.range else _places)(cells, column, entry)
+    values = _values(table, column, entry)
     text = f"{name}: {_summary(column, values)}"
     left_out = _left_out(column, values, text)
     if len(left_out):
         text += f"; left out as empty or implausible: {several(len(left_out), 'row')}"
     return ColumnFit(column, text, values, left_out)
+
+
+def _values(table: FileTable, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[np.float32]:
+    values = np.full(len(table.rows), np.nan, np.float32)
+    if not entry.absent:
+        has_value, cells = table[entry.name or column.name].present(_rule(column, entry))
+        if has_value.any():
+            values[has_value] = (_numbers if column.range else _places)(cells, column, entry)
+    return values
 
 
 def _check_entry(column: DeclaredColumn, entry: ColumnMapping) -> None:
@@ -201,7 +245,8 @@ def _places(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDAr
 
 def _summary(column: DeclaredColumn, values: NDArray[np.float32]) -> str:
     present = values[~np.isnan(values)]
-    parts = [f"{(present == at).sum():,} {one}" for at, one in enumerate(column.categories or ())]
+    categories = enumerate(column.categories or ())
+    parts = [f"{one} ({(present == at).sum():,}×)" for at, one in categories]
     if column.range and len(present):
         parts = [f"{present.min():g} to {present.max():g}", f"median {np.median(present):g}"]
     if empty := len(values) - len(present):
@@ -213,16 +258,15 @@ def _left_out(column: DeclaredColumn, values: NDArray[np.float32], text: str) ->
     """Returns the rows without a usable value. Raises: UserError if there are too many."""
     is_empty = np.isnan(values)
     low, high = column.range or (0, len(column.categories or ()))
-    rounding = 1e-6 * max(abs(low), abs(high))  # of a converted value at the end of the range
-    is_outside = (values < low - rounding) | (values > high + rounding)
-    if is_outside.sum() > MAX_LEFT_OUT * (~is_empty).sum():
+    outside = is_outside(values, low, high)
+    if outside.sum() > MAX_LEFT_OUT * (~is_empty).sum():
         raise UserError(
-            f"{text}. {is_outside.sum():,} values are not within {low:g} to {high:g}. If the unit "
+            f"{text}. {outside.sum():,} values are not within {low:g} to {high:g}. If the unit "
             f"is not {column.unit or 'the same'}, write divide_by or multiply_by into the mapping. "
             "If a number stands for no value, add it to missing = […]."
         )
     if column.may_be_empty:
-        return np.flatnonzero(is_outside)
+        return np.flatnonzero(outside)
     if is_empty.mean() > MAX_LEFT_OUT:
         raise UserError(f"{text}. The study needs a value in {1 - MAX_LEFT_OUT:.0%} of the rows.")
-    return np.flatnonzero(is_outside | is_empty)
+    return np.flatnonzero(outside | is_empty)

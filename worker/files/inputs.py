@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from pathlib import Path
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +23,7 @@ def read_inputs(
     encoding: str | None = None,
     sheet: str | None = None,
     names: Sequence[str] | None = None,
+    mapping: str | Path | Literal[False] | None = None,
 ) -> NDArray[np.float32]:
     """Returns a model's inputs for each row of a table, shape (rows, inputs).
 
@@ -30,6 +32,8 @@ def read_inputs(
     like: the training data, their ``encoding``, or a file such as ``model.encoding.json``.
     delimiter, decimal, encoding, sheet, names: as in ``read_csv``. Without them, the file may be
         plain, or have the format of the training table.
+    mapping: a site's ``mapping.toml``, for its own export. False: the table is as the study
+        declares it.
 
     An empty row has NaN in all inputs, and empty rows at the end of a file are left out.
     A warning names unknown categories, and rows of a file that are left out, such as totals.
@@ -48,4 +52,5 @@ def read_inputs(
         encoding=encoding,
         sheet=sheet,
         names=names,
+        mapping=mapping,
     )

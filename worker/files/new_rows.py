@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,15 +17,17 @@ from fluffle.schemas.encoding import ColumnSummary, Encoding, TableFormat
 from fluffle.worker.data.alignment import TRAINING
 from fluffle.worker.data.comparison import compare
 from fluffle.worker.data.description import Description
-from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.raw_table import Encoded, Rule
 from fluffle.worker.data.summaries import summarised
 from fluffle.worker.files.columns import FileTable
 from fluffle.worker.files.features import Features, doubts_about_words
+from fluffle.worker.files.fit import is_outside, mapped_inputs
 from fluffle.worker.files.formats import Format, opened, sheet_in
 from fluffle.worker.files.frame_sheet import SOURCE, frame_sheet
+from fluffle.worker.files.mapping_file import read_mapping
 from fluffle.worker.files.parquet import read_sheet
 from fluffle.worker.files.rows import rows_of_empty_cells
-from fluffle.worker.files.sheets import ColumnRequest
+from fluffle.worker.files.sheets import ColumnRequest, only_features
 from fluffle.worker.files.understood import line, several, shortened
 
 _PLAIN = Format(None, None, None, None)
@@ -41,12 +43,22 @@ def inputs_of(
     encoding: str | None = None,
     sheet: str | None = None,
     names: Sequence[str] | None = None,
+    mapping: str | Path | Literal[False] | None = None,
 ) -> NDArray[np.float32]:
     """As ``read_inputs``. summaries: those of the training table, to warn of other units."""
+    if like.mapped and mapping is None:
+        raise UserError(
+            "this site has trained with a mapping. For its own export, pass mapping=FILE. For a "
+            "table with the study's names, codes and units, pass mapping=False."
+        )
+    site = read_mapping(Path(), Path(mapping)) if mapping else None
     form = Format(delimiter, encoding, sheet, names)
-    wanted = only_features(like.features, decimal)
+    decimal = decimal or (site.decimal if site else None)
+    wanted = only_features(site.own_names(like.features) if site else like.features, decimal)
     usual = like.format or TableFormat()
     if isinstance(table, str | Path) and Path(table).suffix.lower() not in (".parquet", ".pq"):
+        if site and not any(form):
+            form = Format(site.delimiter, site.encoding, site.sheet, None)
         found = _of_text_or_workbook(Path(table), wanted, form, usual)
         rows = found.with_empty_rows()
     else:
@@ -56,12 +68,18 @@ def inputs_of(
     is_plain = found.sheet.mark and usual.delimiter != ","
     if usual.decimal and not (decimal or is_plain) and found.marks_in_named() <= {usual.decimal}:
         wanted.decimal = usual.decimal
-    features = Features([*map(Rule, like.columns)])
-    values, units = features.read(found)
-    encoded = features.encoded(values, units, found.source)
+    encoded: Encoded | None
+    if site:
+        encoded = Encoded(mapped_inputs(found, like, site), like)
+        values = encoded.table.values
+    else:
+        features = Features([*map(Rule, like.columns)])
+        values, units = features.read(found)
+        encoded = features.encoded(values, units, found.source)
     own = Description(columns=like.inputs, table=encoded.table if encoded else None)
     far = compare(summarised(own, values), Description(summaries=summaries), "these rows", TRAINING)
     doubts = [*(doubts_about_words(encoded) if encoded else ()), *found.doubts, *map(str, far)]
+    doubts = [*_unlike_the_study(like, values), *doubts]
     if empty := len(rows) - len(found.rows):
         doubts.append(f"NaN for {several(empty, 'empty row')}")
     no_rows = found.left_out - found.sheet.left_out
@@ -72,6 +90,20 @@ def inputs_of(
     x = np.full((len(rows), len(like.inputs)), np.nan, np.float32)
     x[np.isin(rows, found.rows)] = encoded.table.inputs(encoded.encoding) if encoded else values
     return x
+
+
+def _unlike_the_study(like: Encoding, values: NDArray[np.float32]) -> Iterator[str]:
+    """Yields a warning for each column with cells for which a study leaves out a row."""
+    if not any(column.range for column in like.columns):
+        return
+    for column, cells in zip(like.columns, values.T, strict=True):
+        if column.range and (count := int(is_outside(cells, *column.range).sum())):
+            yield (
+                f"{column.name} is not within {column.range[0]:g} to {column.range[1]:g} in "
+                f"{several(count, 'row')}. For other units and codes, use mapping="
+            )
+        if not column.mark_missing and (count := int(np.isnan(cells).sum())):
+            yield f"{column.name} is empty in {several(count, 'row')}, but never was in training"
 
 
 def _of_typed(table: Any, wanted: ColumnRequest, form: Format) -> FileTable:
@@ -108,21 +140,3 @@ def _formats(usual: TableFormat) -> Iterator[Format]:
     for encoding, names in product((None, usual.encoding), (usual.names, without_targets)):
         if any(form := Format(usual.delimiter, encoding, usual.sheet, names)):
             yield form
-
-
-def only_features(features: Sequence[str], decimal: str | None) -> ColumnRequest:
-    """Returns the request for a table without a target."""
-    return ColumnRequest(
-        target=(),
-        client=None,
-        features=features,
-        classes=None,
-        decimal=decimal,
-        target_kind=None,
-        class_order="value",
-        drop_rows_with=(),
-        keep_index=False,
-        keep_totals=False,
-        is_like=True,
-        only_inputs=True,
-    )

@@ -191,3 +191,21 @@ def header(records: Iterable[Sequence[str]], wanted: Sequence[str]) -> Header:
     usual = max(1, max(filled) - 1)
     place = next((i for i, count in enumerate(filled) if count >= usual), 0)
     return Header(place, first[place], fits=False)
+
+
+def only_features(features: Sequence[str], decimal: str | None) -> ColumnRequest:
+    """Returns the request for a table without a target."""
+    return ColumnRequest(
+        target=(),
+        client=None,
+        features=features,
+        classes=None,
+        decimal=decimal,
+        target_kind=None,
+        class_order="value",
+        drop_rows_with=(),
+        keep_index=False,
+        keep_totals=False,
+        is_like=True,
+        only_inputs=True,
+    )

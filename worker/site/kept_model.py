@@ -175,6 +175,9 @@ class KeptModel:
         # The check spares other tasks a further reading of their data.
         encoding = encoding_at_site(task, "dataset") if JOURNAL.has_tables else None
         if encoding is not None:
+            if mapping := task._fluffle_mapping:
+                is_mapped = any(name in mapping.columns for name in encoding.features)
+                encoding = encoding.model_copy(update={"mapped": is_mapped})
             replace_file(self.folder / f"{stem}{ENCODING_SUFFIX}", encoding.as_json())
         return file
 

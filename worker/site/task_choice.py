@@ -25,8 +25,8 @@ from fluffle.schemas import Plan, UserError
 from fluffle.schemas.mapping import TableMapping
 from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.studies import REJECTED, WITHDRAWN
+from fluffle.worker.files.mapping_file import read_mapping
 from fluffle.worker.site.inputs import own_plan
-from fluffle.worker.site.mapping_file import read_mapping
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.studies import Decision, KeptStudy, Studies
 from fluffle.worker.site.study_imports import StudyImports

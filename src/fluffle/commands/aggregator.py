@@ -49,6 +49,7 @@ def aggregator(
     replicate: Keep a copy of the run on every host that runs this command. The broker sends the
         copies.
     """
+    from fluffle.aggregator.ledger.view import recorded
     from fluffle.aggregator.replication.replica import Replica
     from fluffle.aggregator.run_context import RunContext
     from fluffle.aggregator.service import AggregatorService
@@ -69,7 +70,7 @@ def aggregator(
     from fluffle.monitor.tracking import tracked, trackers
     from fluffle.results.model import last_stage
     from fluffle.results.run_folders import check_folder, read_summary
-    from fluffle.runner.initial_weights import check_began_with, initial_weights
+    from fluffle.runner.initial_weights import check_began_with, initial_weights, scaled_as
     from fluffle.schemas import transforms
     from fluffle.sites.proposals import propose_to_late_sites
     from fluffle.sites.scales import with_scales
@@ -95,6 +96,8 @@ def aggregator(
     if initial is not None:
         run = replace(run, initial=initial_weights(initial, experiment, code))
         check_began_with(run)
+        if experiment.residents and not recorded(out):
+            run = replace(run, experiment=scaled_as(initial, experiment))
     heartbeat_s = _REPLICATED_HEARTBEAT_S if replicate else HEARTBEAT_S
     broker = connect(url, federation, "aggregator", connect_timeout, heartbeat_s)
     with (

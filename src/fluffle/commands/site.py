@@ -317,7 +317,7 @@ def _train_once(
     from fluffle.schemas.masking import signer_key
     from fluffle.sites.decisions import studies_of
     from fluffle.sites.trial import dry_run
-    from fluffle.worker.site.mapping_file import read_mapping
+    from fluffle.worker.files.mapping_file import read_mapping
     from fluffle.worker.site.study_imports import StudyImports
     from fluffle.worker.tasks.registry import use_mapping
 

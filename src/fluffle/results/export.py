@@ -140,6 +140,9 @@ def export(
             facts = last_stage(folder).data.of_model
             _write_names(path, facts)
             _write_encoding(path, facts.table_encoding if facts else None)
+            if facts is None and weights.experiment.task.columns:
+                with suppress(UserError), plan_of_run(folder, places) as plan:
+                    _write_encoding(path, encoding_of_run(folder, plan, None))
     return path
 
 

@@ -218,7 +218,7 @@ class Run:
         also takes a list of texts. An empty row gets NaN.
 
         client: as in ``export``; needed with ``weights.keep``.
-        form: ``delimiter``, ``decimal``, ``encoding``, ``sheet`` and ``names`` of ``read_inputs``.
+        form: further arguments of ``read_inputs``, such as ``decimal`` and ``mapping``.
         Raises: UserError.
         """
         from fluffle.results.prediction import predictions

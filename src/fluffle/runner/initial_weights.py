@@ -29,6 +29,7 @@ from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.codec import unpack
 from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
+from fluffle.schemas.tables.columns import encoding_of, with_scales_of
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
 from fluffle.worker.data.comparison import compare
 from fluffle.worker.data.description import Description
@@ -88,12 +89,34 @@ def warn_of_other_inputs(path: Path, run: RunContext) -> None:
     if found := compare(own, first, "The task", path.name):
         like = f"like={str(path.with_suffix(ENCODING_SUFFIX))!r}"
         remedy = like if first.encoding else "its features=[…] and classes=[…]"
+        if run.experiment.task.columns:
+            remedy = "its categories and its standardize in task.columns"
         differences = " ".join(difference.sentence for difference in found)
         with as_python_warnings():
             _log.warning(
                 f"--initial: {differences} To keep what the model has learnt, read the data with "
                 f"{remedy}."
             )
+
+
+def scaled_as(model: Path, experiment: Experiment) -> Experiment:
+    """Returns the experiment, whose declared columns keep the scales of its first model."""
+    if not (columns := experiment.task.columns):
+        return experiment
+    first = _expected_by(model)
+    if first.encoding:
+        columns = with_scales_of(columns, first.encoding)
+        own = Description.of_model(encoding_of(columns))
+        found = [one.sentence for one in compare(own, first, "The study", model.name)]
+        _warn("--initial", found)
+        if not found:
+            _log.info(f"the columns keep the means and deviations of {model.name}")
+    elif any(column.lacks_scale for column in columns):
+        _log.warning(
+            f"--initial: {model.with_suffix(ENCODING_SUFFIX)} cannot be read, so the columns get "
+            "new means and deviations. A trained model needs its own: put this file beside it."
+        )
+    return experiment.model_copy(update={"task": experiment.task.with_columns(columns)})
 
 
 def _expected_by(model: Path) -> Description:

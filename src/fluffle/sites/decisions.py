@@ -18,7 +18,7 @@ from fluffle.sites.container import Container
 from fluffle.sites.folder import AUDIT, POLICY, SiteFolder
 from fluffle.sites.outflow import Outflow, outflow_report
 from fluffle.sites.review import Review, packages_note, review, visible
-from fluffle.worker.site.mapping_file import MAPPING, read_mapping
+from fluffle.worker.files.mapping_file import MAPPING, read_mapping
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.studies import KeptStudy, Studies
 from fluffle.worker.tasks.same_task import SHORT

@@ -12,7 +12,7 @@ from fluffle.base.errors import printable
 from fluffle.broker.admin.post_office import letters_from_sites
 from fluffle.schemas import Experiment
 from fluffle.schemas.statistics import Statistics
-from fluffle.schemas.studies import Standings
+from fluffle.schemas.studies import REJECTED, WITHDRAWN, Standings
 from fluffle.schemas.tables.columns import DeclaredColumn, with_earlier_scales
 from fluffle.sites.pooled import Pooled
 from fluffle.sites.survey import statistics_letters
@@ -22,17 +22,20 @@ _log = logging.getLogger(__name__)
 #: In seconds: how long the sites may take to answer, and when they are asked again at the latest.
 _ANSWER_S = 60.0
 _AGAIN_S = 600.0
+_COMPARE = "To find another unit at a site, run fluffle statistics."
 
 
 def with_scales(run: RunContext, url: str, federation: str) -> Experiment:
-    """Returns the experiment of a new run with a scale for each declared column. Waits until half
-    of the sites have approved the study. Raises: UserError.
+    """Returns the experiment of a new run with a scale for each declared column. Waits for the
+    sites' decisions. Raises: UserError.
     """
     experiment = run.experiment
     if not experiment.task.columns or recorded(run.folder):  # the ledger has the scales
         return experiment
     columns = with_earlier_scales(experiment.task.columns, first_columns(run.folder))
-    if any(column.lacks_scale for column in columns):
+    if not any(column.lacks_scale for column in columns):
+        _log.info(f"the run asks for no statistics. {_COMPARE}")
+    else:
         pooled = Pooled(_answers(experiment, run.code, url, federation))
         for difference in pooled.differences() if pooled.answers else ():
             _log.warning(printable(difference, 2000))
@@ -44,21 +47,31 @@ def _answers(
     experiment: Experiment, code: Path, url: str, federation: str
 ) -> dict[str, Statistics]:
     sites = experiment.residents
+    needs_all = experiment.has_site_rounds and experiment.awaits_trainings  # as the first round
+    condition = "each site is ready or has said no" if needs_all else "half of its sites are ready"
     while True:
         standings = letters_from_sites(url, federation, Standings)
         letters = statistics_letters(experiment, code, url, federation, _ANSWER_S)
         for site in sites:
             if why := letters[site].refusal if site in letters else "no answer":
                 _log.warning(f"no statistics of {site}: {printable(why, 400)}")
-        if 2 * sum(letter.has_task for letter in letters.values()) >= len(sites):
+        ready = [site for site, letter in letters.items() if letter.has_task]
+        late = [site for site in sites if site not in ready and not _declines(letters.get(site))]
+        if (ready and not late) if needs_all else 2 * len(ready) >= len(sites):
+            if late:
+                _log.warning(f"the run begins without {', '.join(late)}. {_COMPARE}")
             return {site: letter for site, letter in letters.items() if letter.examples}
         _log.info(
-            "The run begins when half of its sites are ready. To begin with fewer, list only these "
+            f"The run begins when {condition}. To begin with fewer, list only these "
             "in participation.residents, and add the others later."
         )
         # Each request is in the sites' audit logs, so wait for a decision before the next one.
         pause_s = _AGAIN_S if len(letters) == len(sites) else _ANSWER_S
         letters_from_sites(url, federation, Standings, wait_s=pause_s, enough=standings.__ne__)
+
+
+def _declines(letter: Statistics | None) -> bool:
+    return letter is not None and letter.refusal.startswith((REJECTED, WITHDRAWN))
 
 
 def _scaled(column: DeclaredColumn, pooled: Pooled) -> DeclaredColumn:
