@@ -244,8 +244,8 @@ def each_approves_once(reader: Reader, person: Person) -> None:
     assert Path("west/mapping.toml").read_text() == example(PAGE, "Geschlecht")
     person.clicks("Check the table")
     person.sees("uses 300 of 300 rows")
-    person.decides("Approve", "Dr. Weber")
-    person.sees("approved by Dr. Weber")
+    person.decides("Approve", "Your Name")
+    person.sees("approved by Your Name")
     for site in ("north", "south"):
         reader.sees_proposal(site)
         assert "0.1 to 15 mg/dl" in reader.types("site studies north HASH", site)
