@@ -309,10 +309,10 @@ class Coordinator:
         """Handle a site's reason for not training. A site that has withdrawn is forgotten."""
         if reason.startswith((REJECTED, WITHDRAWN)):
             self.turns.not_joined.discard(site)
+            self._site_means.forget(site, self.version)  # or the first means would wait for it
         if not reason.startswith(WITHDRAWN) or site not in self.admission.residents:
             return []
         self.buffer.forget(site)
-        self._site_means.forget(site, self.version)
         return [RecordDeparture(site)]
 
     def on_masks(self, masks: Masks, now: float) -> list[Effect]:

@@ -18,6 +18,7 @@ from fluffle.broker import Envelope
 from fluffle.results.run import Run
 from fluffle.schemas import Evaluation
 from fluffle.schemas.auc_bins import AucBins
+from fluffle.schemas.studies import REJECTED, WITHDRAWN
 from tests.aggregator.scripted_sites import SiteFederation
 
 
@@ -208,3 +209,13 @@ def test_only_a_gap_that_is_large_and_no_chance_is_named(
     own: dict[str, float], others: dict[str, float], examples: int, is_far: bool
 ) -> None:
     assert bool(why_far(SiteResult(3, own, examples), [SiteResult(3, others, 200)])) == is_far
+
+
+@pytest.mark.parametrize("decision", [REJECTED, WITHDRAWN])
+def test_no_mean_waits_for_a_site_that_has_said_no(tmp_path: Path, decision: str) -> None:
+    run = sites(tmp_path)
+    run.tell("b", "unable", f"{decision}the study")
+    for accuracy in (0.1, 0.9, 0.5):
+        measure(run, a=accuracy)
+        run.train("a")
+    assert best(run) == 1

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from fluffle.worker.data.context import lacks_files
 from fluffle.worker.data.description import Description
 
 log = logging.getLogger(__name__)
@@ -82,6 +83,8 @@ JOURNAL = Journal()
 
 
 def _lines_of(description: Description) -> dict[str, int]:
+    if lacks_files():  # the rows are made up
+        return {}
     levels = {
         description.line: logging.WARNING if description.has_doubts else logging.INFO,
         description.division.line: logging.INFO,
