@@ -229,7 +229,9 @@ class Participation:
         )
 
     def _failed(self, turn: Assignment, error: BaseException, task: Task) -> None:
-        kind = printable(type(error).__name__, 100)
+        # An error of the task's own code arrives inside a UserError.
+        cause = error.__cause__ if type(error) is UserError else None
+        kind = printable(type(cause or error).__name__, 100)
         self._report_failure(turn, f"{kind} at the site")
         known = isinstance(error, UserError)
         why = describe(error) if known else error_line(error, task)

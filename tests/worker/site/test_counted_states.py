@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from fluffle.aggregator.ledger.view import opened
+from fluffle.base.errors import UserError
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Plan
 from fluffle.schemas.messages import order
@@ -197,3 +198,21 @@ def test_without_verdicts_a_site_does_not_say_that_nothing_counted(
     world.step("site-0")
     world.sites["site-0"]._leave()
     assert "1 updates sent (the aggregator has not said which count);" in said[-1]
+
+
+def test_the_organiser_learns_only_the_kind_of_an_array_tasks_error(tmp_path: Path) -> None:
+    world = World(tmp_path, "Arrays")
+    failing = """
+class Failing(Arrays):
+    def train(self, weights, client, rng, state):
+        raise MemoryError("patient 4711")
+"""
+    (tmp_path / "failing.py").write_text(TASKS + failing)
+    registry.use(f"{tmp_path}/failing.py:Failing", tmp_path / SITES[1])
+    world.restart("site-0")
+    with pytest.raises(UserError, match="patient 4711"):
+        world.step("site-0")
+    world.run.settle()
+    with opened(world.run.folder) as ledger:
+        ((reason,),) = ledger.query("SELECT reason FROM failures")
+    assert reason == "MemoryError at the site; the site's log has the details"
