@@ -139,6 +139,7 @@ class Leader:
             Progress(coordinator, run.now),
             *([self._traces] if self._traces else []),
             status.troubles,
+            status.missing_sites,
             status,
             *observers,
         )
@@ -172,6 +173,8 @@ class Leader:
         # updates.
         self._execute(self.coordinator.start(self._clock(), initial), None)
         self._hold_at_most = self._intake.begin()
+        if self._experiment.has_site_rounds and self.coordinator.run.epoch > 1:
+            self._await_reports()
         self._execute(self.coordinator.hold_at_most(self._hold_at_most), None)
 
     def go_on(self, model: GlobalModel) -> None:
@@ -191,12 +194,21 @@ class Leader:
         if self._asked is not None:
             return self._await_masks(self._asked, timeout_s)
         if now >= self.call_at:
+            if self._experiment.has_site_rounds and not self._port.hears():
+                self._await_reports()
             self._execute(self.coordinator.on_timer(now), None)
             return True
         delivery = self._port.receive(min(self.call_at - now, timeout_s))
         if delivery is not None:
             self._on_delivery(delivery)
         return delivery is not None
+
+    def _await_reports(self) -> None:
+        """While the aggregator cannot hear the sites, their silence is no dropout. A round that
+        went on without them would reject their trainings.
+        """
+        for site in self._experiment.residents:
+            self.coordinator.on_work(site, self._clock() + SITE_REPORTED_S)
 
     def _await_masks(self, asked: UnmaskRequest, timeout_s: float) -> bool:
         """Receive only the helper's answer, and no updates, because a closed buffer must not

@@ -256,6 +256,10 @@ class EmbeddedAggregatorPort:
         """Returns an empty text, because the embedded broker is always reachable."""
         return ""
 
+    def hears(self) -> bool:
+        """Returns True, because no network can fail."""
+        return True
+
     def ask_helper(self, envelope: Envelope, expires_s: float | None = None) -> None:
         """Send a request to the helper."""
         self._broker.check_size(envelope)

@@ -225,6 +225,11 @@ class AggregatorPort(Protocol):
     def waits(self) -> str:
         """Returns why the broker cannot be used at the moment; empty if there is a connection."""
 
+    def hears(self) -> bool:
+        """Returns whether messages have come through in the last seconds. ``waits`` notices a
+        silent network only after two heartbeats.
+        """
+
     def ask_helper(self, envelope: Envelope, expires_s: float | None = None) -> None:
         """Send a request to the helper of secure aggregation; returns when the broker has
         confirmed it. The helper gives the same answer to a repeated request.

@@ -15,6 +15,7 @@ from itertools import islice
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.observers.missing_sites import MissingSites
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.observers.troubles import Troubles
 from fluffle.aggregator.run_context import RunContext
@@ -40,7 +41,8 @@ class StatusObserver(Observer):
         self._run = run
         self._file = run.folder / LIVE
         self._due = time.monotonic() + EVERY_S
-        #: An observer that the leader must call, too.
+        #: Two observers that the leader must call, too.
+        self.missing_sites = MissingSites(coordinator, presence, run.now)
         self.troubles = Troubles(time.monotonic if run.clock == "virtual" else run.now)
 
     def tick(self) -> None:
@@ -131,6 +133,7 @@ class StatusObserver(Observer):
             failure=self.troubles.failure[:400],
             pause_s=self.troubles.pause_s,
             longest_pause_s=self.troubles.longest_pause_s,
+            missing_sites=self.missing_sites.waiting()[:400],
             busy=self.troubles.busy,
         )
 

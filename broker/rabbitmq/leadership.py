@@ -155,6 +155,11 @@ class LeaderLock(RobustChannel):
         self._sent = 0
         #: Probes that have not arrived yet.
         self._unseen: set[bytes] = set()
+        self._arrived_at = 0.0
+
+    def probes_arrive(self) -> bool:
+        """Returns whether a probe has arrived lately. Any thread may call this method."""
+        return time.monotonic() - self._arrived_at < _SURELY_ARRIVES_S
 
     def seek(self) -> None:
         """Try to become the leader until ``rest`` is called. The caller holds ``changed``."""
@@ -295,6 +300,7 @@ class LeaderLock(RobustChannel):
         self, channel: Channel, method: Basic.Deliver, _properties: BasicProperties, body: bytes
     ) -> None:
         """Only the leader receives probes. So this aggregator leads, whoever sent the probe."""
+        self._arrived_at = time.monotonic()
         self._unseen.discard(body)
         if channel is not self.channel or method.consumer_tag != self._tag:
             return

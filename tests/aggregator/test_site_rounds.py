@@ -57,3 +57,38 @@ def test_a_round_waits_while_a_site_trains_and_takes_it_back_after_a_dropout(
     run.wait(2)
     run.train("c")
     assert (run.coordinator.version, run.coordinator.updates) == (2, 5)
+
+
+def test_after_a_restart_a_round_gives_sites_time_to_connect(tmp_path: Path) -> None:
+    run = two_have_answered(tmp_path)
+    run.train("c")
+    run.train("a")
+    run.die()
+    run.start()
+    run.settle()
+    run.wait(20)
+    assert run.coordinator.version == 1
+    run.wait(11)
+    assert run.coordinator.version == 2
+
+
+@pytest.mark.parametrize("mode", ["cohort", "concurrent"])
+def test_the_log_names_a_site_that_hangs_and_then_dies(
+    tmp_path: Path, mode: str, said: list[str]
+) -> None:
+    run = SiteFederation(tmp_path, "abc", mode=mode, experiment={"versions": 3})
+    for site in "abcab":
+        run.train(site)
+    for _ in range(40):
+        run.tell("c", "training")
+        run.wait(5)
+    run.wait(31)
+    run.train("a")
+    run.train("b")
+    run.wait(11)
+    assert [line for line in said if "for c (" in line or "without c" in line] == [
+        "Version 2 has waited 60 s for c (training).",
+        "Version 2 has waited 120 s for c (training).",
+        "version 2 goes on without c",
+        "the last version was made without c, so it may fit the data there badly",
+    ]

@@ -50,6 +50,7 @@ def glimpse(**what: Any) -> RunStatus:
         ({"in_flight": None, "pause_s": 200.0, "longest_pause_s": 90.0}, ""),
         ({"in_flight": None, "pause_s": 600.0, "longest_pause_s": 90.0}, "No site has answered"),
         ({"in_flight": None, "pause_s": 600.0, "present": [AT_WORK]}, ""),
+        ({"in_flight": None, "missing_sites": "Version 2 has waited"}, "Version 2 has waited"),
         ({"busy": {"commit": 0.9}}, ""),
         ({"busy": {"commit": 0.5}, "depths": {"updates": Depth(ready=9)}}, ""),
         (

@@ -75,7 +75,8 @@ def why_it_waits(live: RunStatus) -> str:
         )
     if live.in_flight is None and not live.workers:
         return "No site is connected and ready to train. The sites' logs say why."
-    return _why_no_worker(live) or _why_failing(live) or _why_busy(live) or _why_silent(live)
+    trouble = _why_no_worker(live) or _why_failing(live) or _why_busy(live) or _why_silent(live)
+    return f"{trouble} {live.missing_sites}".strip()
 
 
 def _why_no_worker(live: RunStatus) -> str:

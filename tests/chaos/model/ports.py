@@ -74,6 +74,9 @@ class FaultyAggregatorPort:
     def depths(self) -> Mapping[str, tuple[int, int | None]]:
         return {}
 
+    def hears(self) -> bool:
+        return True
+
     def waits(self) -> str:
         return ""
 
