@@ -116,7 +116,7 @@ def test_the_report_has_the_budget_control_variates_and_damage(tasks):
     report = says("site", "report", "site")
     for text in ("intact, with 3 lines", "with a control variate", "epsilon 7.79 of 8", "5.3."):
         assert text in report
-    assert "Outside any study, the site has sent updates of the model: 1." in report
+    assert "no study, such as refusals: updates of the model: 1." in report
     file.write_text(file.read_text().replace('"bytes": 100', '"bytes": "x"'))
     assert "NOT INTACT" in says("site", "report", "site", code=1)
     file.unlink()

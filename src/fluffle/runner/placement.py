@@ -57,7 +57,8 @@ class Placement:
         if experiment.residents and (clock == "virtual" or self.url in ("embedded", "local")):
             raise UserError(
                 "The sites in participation.residents run in their own processes and need a shared "
-                "RabbitMQ broker. Add --broker amqp://… and use the real clock."
+                "RabbitMQ broker. Add --broker amqp://… and use the real clock. To simulate the "
+                "sites instead, remove this key and set task.clients."
             )
         if experiment.identity == "broker" and self.url == "embedded":
             raise UserError(

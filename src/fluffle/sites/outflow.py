@@ -186,7 +186,7 @@ def _left(own: StudyOutflow, without_study: StudyOutflow) -> Iterator[str]:
     yield f"runs: {some([*own.runs], 5) or 'none'}"
     others = [f"{_KINDS[kind]}: {sent.count:,}" for kind, sent in without_study.sent.items()]
     if others:
-        yield f"Outside any study, the site has sent {'; '.join(others)}."
+        yield f"Messages whose lines name no study, such as refusals: {'; '.join(others)}."
     yield "The organiser also learns the site's decisions, and when it is at work."
 
 
