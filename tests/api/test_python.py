@@ -35,7 +35,7 @@ PUBLIC = {
         "Halving",
     ),
     *("Held", "Order", "Phase", "Selection", "Trigger", "over_all"),
-    *("Encoding", "language_task", "read_frame", "read_inputs"),
+    *("Encoding", "StudyTable", "language_task", "read_frame", "read_inputs"),
     *(
         "Run",
         "State",
