@@ -68,7 +68,7 @@ def imported_from(folder: Path, files: Iterable[str]) -> Iterator[None]:
     tops = {Path(name).parts[0].removesuffix(".py") for name in files}
 
     def take_modules() -> dict[str, object]:
-        names = [name for name in sys.modules if name.partition(".")[0] in tops]
+        names = [name for name in [*sys.modules] if name.partition(".")[0] in tops]
         return {name: sys.modules.pop(name) for name in names}
 
     tops = {name for name in tops if not _is_installed(name)}

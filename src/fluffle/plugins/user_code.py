@@ -208,7 +208,8 @@ def _imported_modules() -> dict[str, Path]:
     files = {str(path): path for path in _stamps}
     stems = {path.parent.name if path.stem == "__init__" else path.stem for path in _stamps}
     modules = {}
-    for name in [name for name in sys.modules if name.rpartition(".")[2] in stems]:
+    # Another thread may import meanwhile, so go through a copy.
+    for name in [name for name in [*sys.modules] if name.rpartition(".")[2] in stems]:
         file = os.path.realpath(getattr(sys.modules[name], "__file__", None) or name)
         if file in files:
             modules[name] = files[file]
