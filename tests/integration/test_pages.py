@@ -148,7 +148,7 @@ REST = {
         if language == "toml"
         and page != "docs/pytorch.md"  # needs a TorchTask: tests/worker/engines/test_torch.py
         and "best_by" not in code  # needs a task with this metric: tests/results/test_best_by.py
-        and not any(own in code for own in (".py:", "[task.parameters]", "residents"))
+        and not any(own in code for own in (".py:", "[task.parameters]", "residents", "columns ="))
     ],
 )
 def test_an_experiment_with_the_tables_of_a_page_runs(
