@@ -83,3 +83,8 @@ def test_a_schedule_is_shrunk_to_the_faults_that_matter() -> None:
     # Then those two are left, in their order
     assert minimise(schedule, fails) == needed
     assert minimise((), fails) == ()
+
+
+@pytest.mark.xfail(strict=True, reason="two honest updates are rejected as too_long")
+def test_two_clients_without_faults_lose_no_update() -> None:
+    assert World(158, []).run() == []
