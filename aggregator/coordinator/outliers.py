@@ -28,8 +28,8 @@ from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
 from fluffle.schemas.tensors import LIMIT
 
-#: The median covers the updates of the last ``VERSIONS`` versions. The limit uses the median only
-#: if these versions have at least ``ENOUGH`` updates.
+#: The median covers the updates of the last ``VERSIONS`` versions. With fewer than ``ENOUGH``
+#: updates, it can raise a limit, but sets none.
 VERSIONS = 20
 ENOUGH = 10
 #: The number of clients whose first updates are kept.
@@ -66,7 +66,7 @@ class Recent:
         self._versions: deque[dict[str, Sum]] = deque(maxlen=VERSIONS)
         self._clients: deque[set[str]] = deque(maxlen=VERSIONS)
         self._firsts = {update.client: update for update in firsts}
-        self._medians: dict[str, float | None] = {}
+        self._medians: dict[str, float] = {}
         self._scales: dict[str, float] = {}
         self._model_length: float | None = None
         for folds in versions:
@@ -93,8 +93,9 @@ class Recent:
         """Returns the largest number of training examples that an update may report."""
         most = float(self._table.max_examples)
         factor = self._table.examples_factor
-        median = self._median(_EXAMPLES) if factor else None
-        return most if median is None else min(most, factor * median)
+        if factor and self._has_enough(_EXAMPLES):
+            return min(most, factor * self._median(_EXAMPLES))
+        return most
 
     def bounds(self, norms: Mapping[str, float], model: Tensors) -> bool:
         """Returns whether the L2 norms of an update's tensors prove that all values are finite and
@@ -113,13 +114,14 @@ class Recent:
                 continue
             usual = self._usual_length(update, group)
             limit = inf if usual is None else self._table.norm_factor * usual
-            if self._median(group) is None:
+            if not self._has_enough(group):
                 limit = min(limit, _AT_FIRST * scale)
             if not norm <= limit:
                 return True
         return False
 
     def _usual_length(self, update: UpdateRecord, group: str) -> float | None:
+        has_enough = self._has_enough(group)
         recent = self._median(group)
         firsts = [
             comparable_length(first.norms[group], first.examples, update.examples)
@@ -127,12 +129,12 @@ class Recent:
             if client != update.client and first.norms.get(group)
         ]
         if not firsts:
-            return recent
+            return recent if has_enough else None
         # Of two others, one may be broken in either direction. The doubt is for the update.
         at_first = median_high(firsts)
-        if recent is not None and any(update.client in clients for clients in self._clients):
+        if has_enough and any(update.client in clients for clients in self._clients):
             at_first = min(at_first, float(self._column(group).max()))
-        return max(at_first, recent or 0.0)
+        return max(at_first, recent)
 
     def _scale(self, group: str, tensors: Tensors, model: Tensors) -> float:
         if group not in self._scales:
@@ -145,11 +147,14 @@ class Recent:
             self._model_length = length_of(model)
         return self._model_length
 
-    def _median(self, name: str) -> float | None:
-        """Returns the median of a column in the last versions; None if there are too few values."""
+    def _has_enough(self, name: str) -> bool:
+        return sum(len(version.get(name, ())) for version in self._versions) >= ENOUGH
+
+    def _median(self, name: str) -> float:
+        """Returns the median of a column in the last versions; 0 if it is empty."""
         if name not in self._medians:
             column = self._column(name)
-            self._medians[name] = float(np.median(column)) if len(column) >= ENOUGH else None
+            self._medians[name] = float(np.median(column)) if len(column) else 0.0
         return self._medians[name]
 
     def _column(self, name: str) -> Sum:

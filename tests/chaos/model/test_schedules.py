@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 @pytest.fixture(scope="module")
 def findings(thorough: bool) -> Findings:
     total = Findings()
-    for some in explore_all(0, 150 if thorough else 100, processes=2):
+    for some in explore_all(0, 300 if thorough else 100, processes=2):
         total.add(some)
     return total
 
@@ -85,6 +85,6 @@ def test_a_schedule_is_shrunk_to_the_faults_that_matter() -> None:
     assert minimise((), fails) == ()
 
 
-@pytest.mark.xfail(strict=True, reason="two honest updates are rejected as too_long")
 def test_two_clients_without_faults_lose_no_update() -> None:
+    """One client's first update is by chance a hundredth of the other's."""
     assert World(158, []).run() == []
