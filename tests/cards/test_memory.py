@@ -15,8 +15,8 @@ from torch import nn
 import fluffle as fl
 from fluffle.config.sources import resolve
 from fluffle.schemas import Plan
+from fluffle.worker.engines.capacity import process_capacity
 from fluffle.worker.engines.registry import TORCH, make_slot_trainer
-from fluffle.worker.engines.room import room_for_processes
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
 from fluffle.worker.training.interface import Job, Scope
@@ -86,9 +86,9 @@ def test_the_processes_follow_the_memory_of_the_card(
     if not torch.cuda.is_available():
         pytest.skip("only for CUDA")
     trainer_of(fl.torch_task(model, TRAIN, TEST))
-    assert TORCH.trainings_on_a_card() > 2
+    assert TORCH.trainings_per_gpu() > 2
     assert standin.held() - held < MODEL_BYTES / 10
     # CUDA's own memory would fit twice, but not with two models.
     monkeypatch.setattr(torch.cuda.get_device_properties(), "total_memory", 2**30 + MODEL_BYTES)
-    assert TORCH.trainings_on_a_card() == 1
-    assert room_for_processes(TORCH) <= 1
+    assert TORCH.trainings_per_gpu() == 1
+    assert process_capacity(TORCH) <= 1

@@ -1,4 +1,4 @@
-"""Tells on which device this process trains, insists on a GPU, and chooses one of several cards."""
+"""Tells on which device this process trains, insists on a GPU, and chooses among several."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from filelock import BaseFileLock, FileLock, Timeout
 
 from fluffle.schemas import UserError
-from fluffle.worker.engines.cards import VISIBLE, Card, amd_library, cards, chosen_names, keep_only
+from fluffle.worker.engines.gpus import VISIBLE, GpuInfo, amd_library, chosen_names, gpus, keep_only
 from fluffle.worker.engines.interface import Engine
 
 _log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ REQUIRE_GPU = "FLUFFLE_REQUIRE_GPU"
 CPU = "CPU"
 
 _device: str | None = None
-#: This process's place on a card. The system frees it when the process ends in any way.
+#: This process's place on a GPU. The system frees it when the process ends in any way.
 _seats: list[BaseFileLock] = []
 
 
@@ -43,8 +43,8 @@ def use_device(engine: Engine | None) -> None:
     if engine is not None and engine.chooses_device:
         _device = _device_of(engine)
         return
-    if requires_gpu() and not cards().visible:
-        raise _no_gpu(_why_no_card())
+    if requires_gpu() and not gpus().visible:
+        raise _no_gpu(_why_no_gpu())
     _device = None
 
 
@@ -57,7 +57,7 @@ def say_device(engine: Engine) -> None:
         use_device(engine)
         if _device == CPU:
             _log.info("This process uses the CPU.")
-    elif cards().visible:
+    elif gpus().visible:
         _log.info("This process has a GPU. It checks the GPU as soon as a run needs Keras.")
     else:
         _log.info("This process uses the CPU.")
@@ -73,29 +73,29 @@ def requires_gpu() -> bool:
     raise UserError(f"{REQUIRE_GPU}={value} must be 1 or 0")
 
 
-def take_card(folder: Path) -> None:
-    """Of several visible cards, make only the one visible that the fewest processes have taken.
+def take_gpu(folder: Path) -> None:
+    """Of several visible GPUs, make only the one visible that the fewest processes have taken.
     Call this before the engine is imported.
 
-    folder: the same for all processes that share the cards. They lock files in it.
+    folder: the same for all processes that share the GPUs. They lock files in it.
     """
     names = chosen_names()
-    visible = cards().visible if names is None else cards().visible[: len(names)]
+    visible = gpus().visible if names is None else gpus().visible[: len(names)]
     if len(visible) < 2:
         return
     try:
-        number = _free_card(visible, folder / "cards")
+        number = _free_gpu(visible, folder / "cards")  # the same in every release
     except OSError as error:
         number = secrets.randbelow(len(visible))
         _log.warning(f"The GPU is chosen at random, because {folder} cannot be used: {error}")
     keep_only(number)
 
 
-def _free_card(visible: tuple[Card, ...], folder: Path) -> int:
+def _free_gpu(visible: tuple[GpuInfo, ...], folder: Path) -> int:
     folder.mkdir(parents=True, exist_ok=True)
     for row in count():
-        for number, card in enumerate(visible):
-            seat = FileLock(folder / f"{card.identity}-{row}", thread_local=False)
+        for number, gpu in enumerate(visible):
+            seat = FileLock(folder / f"{gpu.identity}-{row}", thread_local=False)
             try:
                 seat.acquire(timeout=0)
             except Timeout:
@@ -108,13 +108,13 @@ def _free_card(visible: tuple[Card, ...], folder: Path) -> int:
 def _device_of(engine: Engine) -> str:
     device = _found(engine)
     if device == CPU and requires_gpu():
-        raise _no_gpu(engine.why_no_gpu() if cards().visible else _why_no_card())
+        raise _no_gpu(engine.why_no_gpu() if gpus().visible else _why_no_gpu())
     return device
 
 
 @cache
 def _found(engine: Engine) -> str:
-    """Returns the engine's device. Logs once if it is a GPU, or if a card is not used."""
+    """Returns the engine's device. Logs once if it is a GPU, or if one stays unused."""
     if (name := engine.gpu_name()) is not None:
         first = (chosen_names() or ["0"])[0]
         device = f"GPU {first} ({name})" if first.isdecimal() else f"GPU ({name})"
@@ -122,19 +122,19 @@ def _found(engine: Engine) -> str:
         return device
     if requires_gpu():
         return CPU  # the error names the cause
-    if cards().visible:
-        unused = f"This process uses the CPU, not the GPU {cards().visible[0].name}"
+    if gpus().visible:
+        unused = f"This process uses the CPU, not the GPU {gpus().visible[0].name}"
         _log.warning(f"{unused}: {engine.why_no_gpu()}")
-    elif cards().error:
-        _log.warning(f"This process uses the CPU: {_why_no_card()}")
+    elif gpus().error:
+        _log.warning(f"This process uses the CPU: {_why_no_gpu()}")
     return CPU
 
 
-def _why_no_card() -> str:
+def _why_no_gpu() -> str:
     if amd_library() is not None:
-        cause = cards().error or "no GPU is visible"
+        cause = gpus().error or "no GPU is visible"
         return f"this build of PyTorch cannot use an AMD GPU ({cause}). Check ROCm with rocminfo."
-    if error := cards().error:
+    if error := gpus().error:
         return f"NVIDIA's driver does not work ({error}). Check the driver with nvidia-smi."
     if VISIBLE in os.environ:
         return f"no GPU is visible with {VISIBLE}={os.environ[VISIBLE]!r}. Check this variable."

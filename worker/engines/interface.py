@@ -102,7 +102,7 @@ class Engine(ABC):
 
     @abstractmethod
     def why_no_gpu(self) -> str:
-        """Returns why the engine does not use a card that the driver offers, and what to do."""
+        """Returns why the engine does not use a GPU that the driver offers, and what to do."""
 
     def free_models(self) -> int:
         """Give back the memory of models that nobody uses. Returns the bytes of the newest model,
@@ -110,8 +110,8 @@ class Engine(ABC):
         """
         return 0
 
-    def trainings_on_a_card(self) -> int | None:
-        """Returns how many processes can train the newest tried task in the memory of one card.
+    def trainings_per_gpu(self) -> int | None:
+        """Returns how many processes can train the newest tried task in the memory of one GPU.
         None: unknown.
         """
         return None

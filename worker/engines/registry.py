@@ -2,7 +2,7 @@
 
 A new engine needs a folder with a subclass of ``Engine``, and an entry in ``ENGINES``. The name
 also belongs in ``schemas/tables/training.py``, because aggregators check experiments without this
-room.
+package.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from fluffle.schemas import Plan, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.worker.data import readings
 from fluffle.worker.engines import onednn
-from fluffle.worker.engines.hardware import REQUIRE_GPU, take_card
+from fluffle.worker.engines.hardware import REQUIRE_GPU, take_gpu
 from fluffle.worker.engines.registry import ENGINES, engine_for
 from fluffle.worker.engines.runtime import configure, engine_in_use
 from fluffle.worker.services.client_state import state_folder
@@ -124,7 +124,7 @@ class ProcessSetUp:
             main["__file__"] = self.script
         used = engine_in_use()  # a cluster's worker serves one run after the other
         if used is None:
-            take_card(state_folder())
+            take_gpu(state_folder())
         elif self.engine and used != self.engine and ENGINES[self.engine].uses_keras:
             raise UserError(f"it has trained with {used}. Restart it to train with {self.engine}.")
         self._choose_kernels()

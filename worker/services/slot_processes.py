@@ -27,9 +27,9 @@ from fluffle.executors.interface import Elsewhere
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.schemas.tensors import Spec, misfit, spec
+from fluffle.worker.engines.capacity import process_capacity
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.engines.registry import engine_for, make_slot_trainer, make_trainer
-from fluffle.worker.engines.room import room_for_processes
 from fluffle.worker.services.job_slot import (
     Done,
     Reports,
@@ -68,7 +68,7 @@ class SlotProcesses:
     def __init__(self, count: int, serves_evaluator: bool = False) -> None:
         """count: the most processes. With 1, the slots train in this process.
         serves_evaluator: whether the run's evaluator uses ``evaluators_trainer``. If not, it may
-            need room on the card.
+            need room on the GPU.
         """
         self._count = count
         self._serves_evaluator = serves_evaluator
@@ -127,11 +127,11 @@ class SlotProcesses:
 
     def evaluate(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured:
         """As ``LocalTrainer.evaluate``. On a CPU, this process measures, because trainings may
-        wait for the others. On a card, its model would take the room of one of them.
+        wait for the others. On a GPU, its model would take the room of one of them.
         """
         if engine_for(plan).gpu_name() is not None:
             with suppress(Broken):  # the next training finds out whether any process works
-                if measured := self._evaluate_on_card(plan, weights, scope):
+                if measured := self._evaluate_on_gpu(plan, weights, scope):
                     return measured
         return self._evaluate_here(plan, weights, scope)
 
@@ -163,8 +163,8 @@ class SlotProcesses:
                 return None
             return self._executor.submit(do, partial(_train, self._base, job, stop_file))
 
-    def _evaluate_on_card(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured | None:
-        with self._lock:  # processes must not start while this one takes its room on the card
+    def _evaluate_on_gpu(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured | None:
+        with self._lock:  # processes must not start while this one takes its room on the GPU
             if self._executor is None or self._base is None or self._base.plan != plan:
                 return self._evaluate_here(plan, weights, scope)
             # Only an ArrayTask reads the clients' states, which stay in this process.
@@ -191,7 +191,7 @@ class SlotProcesses:
         with self._turn_here:
             weights = spec(self._here.of(plan).initial())  # this process reports a task's mistakes
             self._here.clear()
-            room = room_for_processes(engine_for(plan), evaluates_here=not self._serves_evaluator)
+            room = process_capacity(engine_for(plan), evaluates_here=not self._serves_evaluator)
         count = min(self._count, room)
         if not count:
             warn_of_turns("the memory has no room for another process")

@@ -89,6 +89,8 @@ MOVED = {
     "terminal": "base.terminal",
     "tracking": "monitor.tracking",
     "worker.checks.dry_run": "worker.engines.dry_run",
+    "worker.engines.cards": "worker.engines.gpus",
+    "worker.engines.room": "worker.engines.capacity",
     "worker.tasks.accuracy": "worker.tasks.keras.accuracy",
     "worker.tasks.batches": "worker.data.batches",
     "worker.tasks.builtin": "worker.tasks.built_in.keras_tasks",

@@ -26,7 +26,7 @@ from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, UserError
 from fluffle.sites.activity import Activity, showing
 from fluffle.sites.folder import SECRET
-from fluffle.worker.engines.hardware import say_device, take_card
+from fluffle.worker.engines.hardware import say_device, take_gpu
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.registry import DEFAULT, ENGINES, engine_of_class
 from fluffle.worker.engines.runtime import configure, engine_in_use, import_ahead
@@ -93,7 +93,7 @@ def reside(
         broker.
     on_stop: called when the site is told to stop.
     """
-    take_card(state_folder())
+    take_gpu(state_folder())
     options.use_task(site.task, site.data, 1)
     broker = connect(site.url, site.federation, site.client, site.connect_timeout)
     with metrics_at(*site.metrics, "site", site.federation) as (registry, ready):

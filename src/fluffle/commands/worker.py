@@ -68,7 +68,7 @@ def worker(
     connect_timeout: When the worker starts, it tries to connect for this many seconds. Default: 30
     seconds; for a site, there is no limit.
     """
-    from fluffle.worker.engines.hardware import REQUIRE_GPU, take_card
+    from fluffle.worker.engines.hardware import REQUIRE_GPU, take_gpu
     from fluffle.worker.services.client_state import ClientStates, state_folder
 
     if require_gpu:
@@ -127,7 +127,7 @@ def worker(
 
     engine = ENGINES_WITH_LANES[0] if lanes else None
     slots = lanes or slots
-    take_card(state_folder())
+    take_gpu(state_folder())
     options.use_task(task, data, slots)
     name = name or default_name("worker")
     timeout = 30.0 if connect_timeout is None else connect_timeout

@@ -124,7 +124,7 @@ def find_gpu() -> Finding:
 
 def _other_gpu() -> Finding:
     """Returns Apple's or AMD's GPU, which only PyTorch uses."""
-    from fluffle.worker.engines.cards import amd_library
+    from fluffle.worker.engines.gpus import amd_library
 
     name = ""
     may_have_one = platform.system() == "Darwin" or amd_library() is not None

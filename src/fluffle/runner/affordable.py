@@ -7,8 +7,8 @@ from pathlib import Path
 
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Experiment, Plan
+from fluffle.worker.engines.capacity import process_capacity
 from fluffle.worker.engines.registry import engine_for
-from fluffle.worker.engines.room import room_for_processes
 
 
 def affordable(placement: Placement, experiment: Experiment, code: Path, clock: str) -> Placement:
@@ -22,7 +22,7 @@ def affordable(placement: Placement, experiment: Experiment, code: Path, clock: 
     if clock == "real" and not placement.workers:
         # The slots stay, because simulated devices wait in them. Their worker looks for room.
         return replace(placement, processes=min(placement.slots, experiment.concurrency))
-    room = room_for_processes(engine, evaluates_here=clock == "real")
+    room = process_capacity(engine, evaluates_here=clock == "real")
     if placement.workers:
         room = room // placement.workers - 1  # each worker is a process, too
     return replace(placement, slots=max(1, min(placement.slots, room)))

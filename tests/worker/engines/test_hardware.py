@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from fluffle.worker.engines import start_messages
-from fluffle.worker.engines.room import room_on_cards
+from fluffle.worker.engines.capacity import capacity_of_gpus
 
 DRIVER = r"""
 #include <stdio.h>
@@ -32,17 +32,17 @@ AMD_DRIVER = DRIVER.replace("cuDeviceGetCount", "hipGetDeviceCount").replace("in
 #: Prints the variable of AMD's cards, and for how many processes the cards have room.
 ROOM = """
 import os, pathlib, sys
-from fluffle.worker.engines.hardware import take_card
-from fluffle.worker.engines.room import room_on_cards
-before = room_on_cards()
-take_card(pathlib.Path(sys.argv[1]))
-print(os.environ.get("HIP_VISIBLE_DEVICES"), before, room_on_cards(), flush=True)
+from fluffle.worker.engines.hardware import take_gpu
+from fluffle.worker.engines.capacity import capacity_of_gpus
+before = capacity_of_gpus()
+take_gpu(pathlib.Path(sys.argv[1]))
+print(os.environ.get("HIP_VISIBLE_DEVICES"), before, capacity_of_gpus(), flush=True)
 sys.stdin.read()
 """
 TAKE = """
 import os, pathlib, sys
-from fluffle.worker.engines.hardware import take_card
-take_card(pathlib.Path(sys.argv[1]))
+from fluffle.worker.engines.hardware import take_gpu
+take_gpu(pathlib.Path(sys.argv[1]))
 print(os.environ.get("CUDA_VISIBLE_DEVICES"), flush=True)
 sys.stdin.read()
 """
@@ -186,6 +186,6 @@ W0000 00:00:17.6 14 gpu_device.cc:2453] {too_new}
 
 
 def test_the_processes_on_a_card_follow_its_memory() -> None:
-    on_one = [room_on_cards(fitting) / room_on_cards(1) for fitting in (0, 1, 2, 9, None)]
+    on_one = [capacity_of_gpus(fitting) / capacity_of_gpus(1) for fitting in (0, 1, 2, 9, None)]
     assert on_one == [0, 1, 2, 2, 2]
-    assert room_on_cards(2, evaluates_here=True) == room_on_cards(1)
+    assert capacity_of_gpus(2, evaluates_here=True) == capacity_of_gpus(1)

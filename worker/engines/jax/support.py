@@ -89,8 +89,8 @@ def convolves_on_cpu(model: keras.Model) -> bool:
 def default_lanes(model: keras.Model, batch_size: int, platform: str) -> int:
     """Returns how many equal clients train together if the plan does not say.
 
-    platform: JAX's name for the kind of device. The result does not depend on a card's memory, so
-    that a run compiles the same programs on every card.
+    platform: JAX's name for the kind of device. The result does not depend on a GPU's memory, so
+    that a run compiles the same programs on every GPU.
     """
     weights = int(model.count_params())
     if platform == "cpu":

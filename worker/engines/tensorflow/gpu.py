@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import tensorflow as tf
 
 from fluffle.worker.aliases import Variable
-from fluffle.worker.engines.cards import free_bytes
+from fluffle.worker.engines.gpus import free_bytes
 
 #: TensorFlow's name for the processor and the memory of the machine itself.
 HOST = "/CPU:0"

@@ -1,4 +1,4 @@
-"""Copies between the host and a card. The host waits for the card at each ordinary copy, so small
+"""Copies between the host and a GPU. The host waits for the GPU at each ordinary copy, so small
 tensors are copied together.
 """
 
@@ -14,19 +14,19 @@ from numpy.typing import NDArray
 from fluffle.base.sizes import MIB
 from fluffle.worker.engines.torch.tensors import tensor_of, view_of
 
-#: Tensors are copied together up to this size. The card needs this much memory besides them.
+#: Tensors are copied together up to this size. The GPU needs this much memory besides them.
 _TOGETHER_BYTES = 16 * MIB
 
 
 def sent(tensor: torch.Tensor, device: torch.device, dtype: torch.dtype | None) -> torch.Tensor:
-    """Like ``tensor.to``, but the host does not wait for a CUDA card, and so can make the next
+    """Like ``tensor.to``, but the host does not wait for a CUDA GPU, and so can make the next
     batch during a step. On MPS, PyTorch does not promise that this is safe.
     """
     # A subclass, such as a picture of torchvision, must stay one.
     is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided
     if device.type != "cuda" or not tensor.is_cpu or not is_plain or tensor.is_nested:
         return tensor.to(device, dtype)
-    # The card reads later, so it gets a copy that nobody changes. PyTorch keeps it until then.
+    # The GPU reads later, so it gets a copy that nobody changes. PyTorch keeps it until then.
     pinned = torch.empty_like(tensor, dtype=dtype, pin_memory=True).copy_(tensor)
     return pinned.to(device, non_blocking=True)
 
@@ -78,7 +78,7 @@ def tensors_on(device: torch.device, arrays: Sequence[NDArray[Any]]) -> list[tor
 
 
 def _bundles(tensors: Sequence[torch.Tensor]) -> Iterator[list[int]]:
-    """Yields the positions of the tensors that are on a card, in groups that one copy can take."""
+    """Yields the positions of the tensors that are on a GPU, in groups that one copy can take."""
     by_kind: dict[tuple[torch.device, torch.dtype], list[int]] = {}
     for i, tensor in enumerate(tensors):
         if not getattr(tensor, "is_cpu", True):

@@ -128,7 +128,7 @@ def _with_new_model(plan: Plan) -> TorchTrainer:
     trainer = TorchTrainer(plan, adapted)
     layers = dict(trainer.model.named_modules(remove_duplicate=False))
     for key, tensor in trainer.model.state_dict(keep_vars=True).items():
-        # On a card, a layer has new buffers.
+        # On a GPU, a layer has new buffers.
         if id(tensor) in earlier or id(layers.get(key.rpartition(".")[0])) in earlier:
             raise UserError(
                 f"model() returns the same weight {key} at each call, so one training would change "

@@ -64,10 +64,10 @@ class TorchEngine(Engine):
         free_unused()
         return model_bytes()
 
-    def trainings_on_a_card(self) -> int | None:
-        from fluffle.worker.engines.torch.memory import trainings_on_a_card
+    def trainings_per_gpu(self) -> int | None:
+        from fluffle.worker.engines.torch.memory import trainings_per_gpu
 
-        return trainings_on_a_card()
+        return trainings_per_gpu()
 
     def check(self, task: Task, experiment: Experiment) -> None:
         from fluffle.worker.engines.torch import dry_run, memory

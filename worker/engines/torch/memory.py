@@ -1,4 +1,4 @@
-"""Frees the memory of large models, and says how many processes a card's memory can hold."""
+"""Frees the memory of large models, and says how many processes a GPU's memory can hold."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from torch import nn
 
 from fluffle.base.memory import release_memory
 from fluffle.base.sizes import MIB
-from fluffle.worker.engines.cards import free_bytes
+from fluffle.worker.engines.gpus import free_bytes
 from fluffle.worker.engines.torch.process import device
 
 #: To look for garbage takes a tenth of a second, which a smaller model is not worth.
 _LARGE_BYTES = 32 * MIB
-#: A guess at what CUDA itself takes on the card for each process.
+#: A guess at what CUDA itself takes on the GPU for each process.
 _OF_CUDA_BYTES = 512 * MIB
 #: The copies of the trainable weights that a training may add: gradients, two moments of Adam, and
 #: the base weights of an algorithm.
@@ -25,7 +25,7 @@ _COPIES = 4
 
 @dataclass
 class _Newest:
-    """The bytes of this process's newest model, and those that its training needs on the card."""
+    """The bytes of this process's newest model, and those that its training needs on the GPU."""
 
     model: int = 0
     training: int = 0
@@ -52,7 +52,7 @@ def note_training(trainable: Iterable[torch.Tensor]) -> None:
 
 def free_unused() -> None:
     """If the newest model was large, give back the memory of all models that nobody uses. Circles
-    of references, the C library and PyTorch's cache for the card would keep it.
+    of references, the C library and PyTorch's cache for the GPU would keep it.
     """
     if max(_newest.model, _newest.training) < _LARGE_BYTES:
         return
@@ -61,8 +61,8 @@ def free_unused() -> None:
         torch.cuda.empty_cache()
 
 
-def trainings_on_a_card() -> int | None:
-    """Returns how many processes can train the newest tried task on one card. None: unknown."""
+def trainings_per_gpu() -> int | None:
+    """Returns how many processes can train the newest tried task on one GPU. None: unknown."""
     if not _newest.training:
         return None
     free_unused()

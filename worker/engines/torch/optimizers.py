@@ -182,12 +182,12 @@ def _state_in(state: Tensors, group: str, device: torch.device) -> dict[int, dic
     own = {name: array for name, array in state.items() if name.startswith(f"{group}/")}
     # PyTorch would copy them one by one. It decides itself where single numbers belong.
     large = {name: array for name, array in own.items() if array.ndim and device.type != "cpu"}
-    on_card = dict(zip(large, tensors_on(device, [*large.values()]), strict=True))
+    on_gpu = dict(zip(large, tensors_on(device, [*large.values()]), strict=True))
     found: dict[int, dict[str, Any]] = {}
     for name, array in own.items():
         _, place, key = name.split("/")
-        if name in on_card:
-            value = on_card[name]
+        if name in on_gpu:
+            value = on_gpu[name]
         elif array.dtype.kind == "i":  # a counter, which was no tensor
             value = array.item()
         else:

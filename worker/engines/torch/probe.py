@@ -97,7 +97,7 @@ class Probe:
     def _is_random(
         self, indices: Indices, training: bool, whole: torch.Tensor, share: float
     ) -> bool:
-        """A card adds in a changing order, so only a change near ``share`` counts."""
+        """A GPU adds in a changing order, so only a change near ``share`` counts."""
         others = (self._mean([indices], training, draw) for draw in (1, 2, 3))
         return share > 1e-5 and any(not _share(whole, other) <= share / 100 for other in others)
 

@@ -1,4 +1,4 @@
-"""Adds the remedy to errors that only a card raises. Fluffle has chosen the card, so the user may
+"""Adds the remedy to errors that only a GPU raises. Fluffle has chosen the GPU, so the user may
 not know that the task's code gets tensors there.
 """
 
@@ -42,7 +42,7 @@ _REMEDIES = {
 
 @contextmanager
 def naming_remedies() -> Iterator[None]:
-    """Inside this context, an error that the card has caused becomes a UserError with a remedy."""
+    """Inside this context, an error that the GPU has caused becomes a UserError with a remedy."""
     try:
         yield
     except Exception as error:
@@ -53,7 +53,7 @@ def naming_remedies() -> Iterator[None]:
 
 
 def remedy_for(error: BaseException) -> str | None:
-    """Returns None if neither this error nor one of its causes comes from a card."""
+    """Returns None if neither this error nor one of its causes comes from a GPU."""
     if device().type == "cpu":
         return None
     cause: BaseException | None = error

@@ -77,7 +77,7 @@ def new_weights(plan: Plan, task: Task, device: torch.device = _CPU) -> Weights:
 
 def _make_lazy_weights(task: TorchTask, model: nn.Module, seed: int) -> None:
     """Lazy layers learn their shapes from the first batch. The CPU draws their weights, so that
-    they are the same on all machines, unless the task's code has tensors of its own on the card.
+    they are the same on all machines, unless the task's code has tensors of its own on the GPU.
     """
     try:
         _call_once(task, model, seed, _CPU)
@@ -90,7 +90,7 @@ def _make_lazy_weights(task: TorchTask, model: nn.Module, seed: int) -> None:
 
 
 def _call_once(task: TorchTask, model: nn.Module, seed: int, device: torch.device) -> None:
-    here = copy.copy(task)  # another trainer may use the task on a card
+    here = copy.copy(task)  # another trainer may use the task on a GPU
     move_members(here, device)
     objective = Objective(here, model.eval(), device)
     plain = Batches(task, "dataset", device, model)

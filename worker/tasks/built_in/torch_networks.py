@@ -94,7 +94,7 @@ def shifted(pictures: torch.Tensor, most: int, flips: bool) -> torch.Tensor:
     """
     count, height, width, _ = pictures.shape
     padded = nn.functional.pad(pictures, (0, 0, most, most, most, most))
-    # For indices that were made on the host, the host would wait for the card.
+    # For indices that were made on the host, the host would wait for the GPU.
     up_to = partial(torch.arange, device=pictures.device)
     moves = partial(torch.randint, 2 * most + 1, (count, 1), device=pictures.device)
     rows = moves() + up_to(height)
@@ -107,5 +107,5 @@ def shifted(pictures: torch.Tensor, most: int, flips: bool) -> torch.Tensor:
 
 @cache
 def constant(values: tuple[float, ...], device: torch.device, dtype: torch.dtype) -> torch.Tensor:
-    """Returns these numbers as a tensor, which is copied to a card only once."""
+    """Returns these numbers as a tensor, which is copied to a GPU only once."""
     return torch.tensor(values, dtype=dtype, device=device)

@@ -16,7 +16,7 @@ from fluffle.flower.grid.virtual_time import VirtualTime, take_client_sleep
 from fluffle.flower.nodes import Nodes
 from fluffle.schemas import Tensors, UserError
 from fluffle.simulation.jobs import WORKER
-from fluffle.worker.engines.hardware import take_card
+from fluffle.worker.engines.hardware import take_gpu
 from fluffle.worker.services.client_state import state_folder
 
 
@@ -134,6 +134,6 @@ class InProcesses:
 
 
 def _prepare(nodes: Nodes) -> None:
-    take_card(state_folder())
+    take_gpu(state_folder())
     nodes.app  # noqa: B018 loads the app's modules
     VirtualTime().put_into([nodes.clientapp], ExitStack())  # until the process ends

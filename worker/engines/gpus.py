@@ -1,7 +1,7 @@
-"""Asks NVIDIA's or AMD's driver which cards this process may use, without importing an engine.
+"""Asks NVIDIA's or AMD's driver which GPUs this process may use, without importing an engine.
 
 The driver reads ``CUDA_VISIBLE_DEVICES`` only once in a process, and does not survive a fork. So a
-short separate process asks for the cards. It runs this file, which imports nothing of Fluffle.
+short separate process asks for the GPUs. It runs this file, which imports nothing of Fluffle.
 """
 
 from __future__ import annotations
@@ -16,45 +16,45 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import NamedTuple
 
-#: The driver's answers that mean that there is no card: no device, and a library for linking only.
-_NO_CARD = (100, 34)
-#: How long the driver may take to wake up all cards, in seconds.
+#: The driver's answers that mean that there is no GPU: no device, and a library for linking only.
+_NO_GPU = (100, 34)
+#: How long the driver may take to wake up all GPUs, in seconds.
 _WAKES_S = 60.0
 _NVIDIA = "libcuda.so.1"
-#: The variable that hides cards. AMD's driver reads it, too, unless its own variable is set.
+#: The variable that hides GPUs. AMD's driver reads it, too, unless its own variable is set.
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 _AMD_VISIBLE = "HIP_VISIBLE_DEVICES"
 
 
-class Card(NamedTuple):
+class GpuInfo(NamedTuple):
     """One GPU."""
 
-    #: The card's model, such as "NVIDIA L4".
+    #: The GPU's model, such as "NVIDIA L4".
     name: str
-    #: A text that no other card has, and that is the same in all containers of a machine.
+    #: A text that no other GPU has, and that is the same in all containers of a machine.
     identity: str
 
 
-class Cards(NamedTuple):
+class Gpus(NamedTuple):
     """The driver's answer."""
 
-    visible: tuple[Card, ...] = ()
+    visible: tuple[GpuInfo, ...] = ()
     #: The driver's error, if a driver is installed but does not work.
     error: str = ""
 
 
-#: The number of the card that ``keep_only`` has left visible.
+#: The number of the GPU that ``keep_only`` has left visible.
 _kept: int | None = None
 
 
-def cards() -> Cards:
-    """Returns the cards that this process can use."""
+def gpus() -> Gpus:
+    """Returns the GPUs that this process can use."""
     found = _at_start()
-    return found if _kept is None else Cards((found.visible[_kept],))
+    return found if _kept is None else Gpus((found.visible[_kept],))
 
 
 def chosen_names() -> list[str] | None:
-    """Returns the numbers or UUIDs of the cards that a variable has chosen. None: all cards."""
+    """Returns the numbers or UUIDs of the GPUs that a variable has chosen. None: all GPUs."""
     chosen = os.environ.get(VISIBLE)
     if amd_library() is not None:
         chosen = os.environ.get(_AMD_VISIBLE, chosen)
@@ -62,7 +62,7 @@ def chosen_names() -> list[str] | None:
 
 
 def keep_only(number: int) -> None:
-    """Hide all other cards from an engine that starts later, and from this process's children."""
+    """Hide all other GPUs from an engine that starts later, and from this process's children."""
     global _kept
     names = chosen_names()
     variable = VISIBLE if amd_library() is None else _AMD_VISIBLE
@@ -71,17 +71,17 @@ def keep_only(number: int) -> None:
 
 
 @cache
-def _at_start() -> Cards:
+def _at_start() -> Gpus:
     library = amd_library()
     if library is None and _driver() is None:
-        return Cards()
+        return Gpus()
     try:
         command = [sys.executable, "-I", "-S", __file__, library or _NVIDIA]
         answer = subprocess.run(command, capture_output=True, check=True, timeout=_WAKES_S)
     except (OSError, subprocess.SubprocessError):
-        return Cards(error="it does not answer")
+        return Gpus(error="it does not answer")
     visible, error = json.loads(answer.stdout)
-    return Cards(tuple(Card(*card) for card in visible), error)
+    return Gpus(tuple(GpuInfo(*gpu) for gpu in visible), error)
 
 
 @cache
@@ -95,7 +95,7 @@ def amd_library() -> str | None:
 
 
 def free_bytes() -> int | None:
-    """Returns the free memory of the card that the engine already uses. None: unknown."""
+    """Returns the free memory of the GPU that the engine already uses. None: unknown."""
     driver = _driver()
     context = ctypes.c_void_p()
     if driver is None or driver.cuDevicePrimaryCtxRetain(ctypes.byref(context), 0):
@@ -116,20 +116,20 @@ def _driver() -> ctypes.CDLL | None:
         return None
 
 
-def _ask(library: str) -> Cards:
+def _ask(library: str) -> Gpus:
     driver = ctypes.CDLL(library)
     prefix = "cu" if library == _NVIDIA else "hip"
     get_count = driver.cuDeviceGetCount if library == _NVIDIA else driver.hipGetDeviceCount
     count = ctypes.c_int()
     code = driver[f"{prefix}Init"](0) or get_count(ctypes.byref(count))
-    if code in _NO_CARD:
-        return Cards()
+    if code in _NO_GPU:
+        return Gpus()
     if code:
-        return Cards(error=f"{'CUDA' if library == _NVIDIA else 'HIP'} error {code}")
-    return Cards(tuple(_card(driver, prefix, number) for number in range(count.value)))
+        return Gpus(error=f"{'CUDA' if library == _NVIDIA else 'HIP'} error {code}")
+    return Gpus(tuple(_gpu(driver, prefix, number) for number in range(count.value)))
 
 
-def _card(driver: ctypes.CDLL, prefix: str, number: int) -> Card:
+def _gpu(driver: ctypes.CDLL, prefix: str, number: int) -> GpuInfo:
     """prefix: begins the names of the driver's functions."""
     device = ctypes.c_int()
     name, bus, uuid = (ctypes.create_string_buffer(size) for size in (100, 32, 16))
@@ -137,7 +137,7 @@ def _card(driver: ctypes.CDLL, prefix: str, number: int) -> Card:
     driver[f"{prefix}DeviceGetName"](name, len(name), device)
     driver[f"{prefix}DeviceGetPCIBusId"](bus, len(bus), device)
     driver[f"{prefix}DeviceGetUuid"](uuid, device)
-    return Card(name.value.decode(errors="replace"), f"{bus.value.hex()}-{uuid.raw.hex()}")
+    return GpuInfo(name.value.decode(errors="replace"), f"{bus.value.hex()}-{uuid.raw.hex()}")
 
 
 if __name__ == "__main__":
