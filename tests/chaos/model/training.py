@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from fluffle import Examples, Task
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tensors import model_groups, named
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
@@ -22,6 +23,19 @@ def initial_weights() -> Tensors:
         "trainable/0": np.array([0.1, -0.2, 0.3], np.float32),
         "non_trainable/0": np.array([0.0, 1.0], np.float32),
     }
+
+
+class TinyTask(Task):
+    """A site's data. A site hashes every example at its start, so there are few."""
+
+    def model(self):
+        raise AssertionError("TinyTrainer needs no model")
+
+    def dataset(self) -> Examples:
+        return Examples(np.arange(20.0)[:, None], np.arange(20) % 2)
+
+    def test(self) -> Examples:
+        return Examples(np.arange(20.0, 30.0)[:, None], np.arange(10) % 2)
 
 
 class TinyTrainer:

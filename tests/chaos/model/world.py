@@ -29,18 +29,18 @@ from fluffle.broker import Closed, Envelope
 from fluffle.broker.embedded import EmbeddedAggregatorPort, EmbeddedBroker, EmbeddedWorkerPort
 from fluffle.broker.topology import DELIVERY_LIMIT
 from fluffle.schemas import Plan, UserError
+from fluffle.schemas.tables.data import PartitionTable
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.service import ResidentService
-from fluffle.worker.tasks.registry import load_task
 from tests.chaos.model import faults, setting
 from tests.chaos.model.disk import FaultyStates, faulty_disk
 from tests.chaos.model.faults import KINDS, Fault
 from tests.chaos.model.ports import FaultyAggregatorPort, FaultyWorkerPort
 from tests.chaos.model.scheduler import Crash, Scheduler, Task, current
-from tests.chaos.model.training import FLAWS, TinyTrainer, initial_weights
+from tests.chaos.model.training import FLAWS, TinyTask, TinyTrainer, initial_weights
 from tests.chaos.model.watch import Watch
 
 #: A run without faults takes a few hundred steps of the scheduler.
@@ -309,7 +309,7 @@ class World:
             Gate(port),
             name,
             stay=self.setting.sites_stay,
-            open_task=load_task,
+            open_task=lambda _: TinyTask(1, PartitionTable(), 0),
             make_trainer=self._make_trainer,
         )
         self._start(process, [lambda: self._reside(service, process)])
