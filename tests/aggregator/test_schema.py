@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sqlite3
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from fluffle.aggregator.verify import replay, verify
 from fluffle.schemas import UserError
 from tests.aggregator.golden.stopped_run import ARCHIVE, TABLES
 from tests.aggregator.scripted import Federation
+from tests.archives import untar
 
 #: What makes a ledger of today one from before schemas were counted.
 BEFORE = (
@@ -98,8 +98,7 @@ def test_a_run_from_before_goes_on(tmp_path: Path) -> None:
 
 def test_a_run_of_the_last_release_goes_on_to_the_same_bytes(tmp_path: Path) -> None:
     # Given what the last release has left on the disk, an open buffer included
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    untar(ARCHIVE, tmp_path)
     # When this one leads the run to its end
     folder = Federation(tmp_path / "run", **TABLES).finish()
     # Then the last version is the one that the last release makes

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import tarfile
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 
 import fluffle as fl
 from fluffle.broker.admin.node import Node
+from tests.archives import untar
 from tests.chaos.sceptic import doubts, in_queues
 from tests.integration.processes import PATIENCE_S, version, wait_until
 from tests.toy import TASK
@@ -86,8 +86,7 @@ def checked_out(commit: str, folder: Path) -> Path:
         )
     if made.returncode:
         pytest.skip(f"this clone has no commit {commit}: git fetch --unshallow")
-    with tarfile.open(folder / "tree.tar") as tree:
-        tree.extractall(folder, filter="tar")
+    untar(folder / "tree.tar", folder)
     return folder
 
 

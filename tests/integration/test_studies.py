@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import tarfile
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 from fluffle.broker.admin.permissions import of_resident
 from fluffle.broker.topology import Topology
 from fluffle.worker.site import audit
+from tests.archives import untar
 from tests.docs import ROOT
 from tests.integration.processes import Start, Started, verified, version, wait_until
 from tests.integration.test_earlier_release import Process
@@ -204,8 +204,7 @@ def unpack(release: str) -> None:
     archive = ["git", "archive", "--output", Path("earlier.tar").absolute(), release]
     if subprocess.run(archive, cwd=ROOT, capture_output=True).returncode:
         pytest.skip(f"this clone has no commit {release}: git fetch --unshallow")
-    with tarfile.open("earlier.tar") as tree:
-        tree.extractall("earlier", filter="tar")
+    untar(Path("earlier.tar"), Path("earlier"))
 
 
 def test_sites_and_aggregators_of_0_2_0_work_with_these(wards: Federation, tmp_path: Path) -> None:

@@ -6,19 +6,18 @@ import contextlib
 import io
 import json
 import sqlite3
-import tarfile
 from pathlib import Path
 from typing import Any
 
 from fluffle.commands.app import app
 from fluffle.schemas import UserError
+from tests.archives import untar
 
 HERE = Path(__file__).parent
 
 
 def unpack(archive: str, to: Path) -> None:
-    with tarfile.open(HERE / archive) as packed:
-        packed.extractall(to, filter="data")
+    untar(HERE / archive, to)
 
 
 def fluffle(*arguments: object) -> tuple[int, str, str]:
