@@ -10,13 +10,14 @@ models, too.
 from __future__ import annotations
 
 import logging
+from typing import NamedTuple
 
-from fluffle.aggregator.coordinator.admission import SENDER_CHECKS, first_reason
+from fluffle.aggregator.senders import Senders
 from fluffle.base.memory import lack_of_memory, memory
 from fluffle.base.saved import saved
 from fluffle.base.sizes import MIB, human_bytes
 from fluffle.broker import AggregatorPort, Delivery, Envelope
-from fluffle.schemas import DecodeError, Experiment
+from fluffle.schemas import DecodeError
 from fluffle.schemas.codec import MAX_BODY_BYTES
 from fluffle.schemas.extras import HEAD_BYTES, MAX_MODELS
 from fluffle.schemas.messages import FromWorker
@@ -43,6 +44,17 @@ _MORE_COPIES = 4
 _ALL = 2**31
 
 
+class _Limits(NamedTuple):
+    """How many updates may be unacked, and how many may be in memory."""
+
+    unacked: int
+    in_memory: int
+
+
+#: The ledger stores each update before the broker delivers the next one.
+_ONE_BY_ONE = _Limits(1, 1)
+
+
 class Unusable(Exception):
     """A message that the aggregator cannot use. ``reason`` is one of ``reasons.REASONS``."""
 
@@ -59,45 +71,38 @@ class Intake:
 
     SAVED = saved("unacked")
 
-    def __init__(self, port: AggregatorPort, experiment: Experiment, resumes: bool) -> None:
+    def __init__(self, port: AggregatorPort, senders: Senders, resumes: bool) -> None:
         """resumes: whether the run resumes from its ledger. A virtual run resumes from a
         checkpoint, and never saves its open buffer in the ledger.
         """
         self._port = port
-        self._experiment = experiment
+        self._senders = senders
         self._resumes = resumes
         #: The updates that are aggregated but not stored yet, each with its size in bytes.
         self.unacked: dict[str, int] = {}
         #: Their messages. If the broker delivers an update again, both deliveries are here.
         self._deliveries: list[Delivery] = []
-        self._asked = (0, 0)
-        self._normal = (1, 1)
+        self._asked: _Limits | None = None
+        self._normal = _ONE_BY_ONE
         total, _ = memory()
         #: The longest message to accept, in bytes.
         self._largest = min(MAX_BODY_BYTES, total // FIRST_PART)
-        #: The reason why a longer message is rejected. "" if the size of the model is the reason.
-        self._why = (
-            "until the first model has arrived, a message may have at most "
-            f"{human_bytes(self._largest)}, a quarter of this aggregator's memory. If the model is "
-            "larger, run the aggregator with more memory (with compose: AGGREGATOR_MEMORY in .env)"
-        )
+        self._knows_model = False
 
     def message_of(self, envelope: Envelope) -> FromWorker:
         """Decode a message, and check its sender. Raises: Unusable."""
         if envelope.incomplete:
             raise Unusable("incomplete")
         if envelope.too_large or envelope.size > self._largest:
-            raise Unusable("too_large", self._why)
+            raise Unusable("too_large", "" if self._knows_model else _first_limit(self._largest))
         try:
             message = envelope.message()
         except DecodeError as error:
             raise Unusable("undecodable", str(error)) from error
         if not isinstance(message, FromWorker) or message.type != envelope.type:
             raise Unusable("wrong_type")
-        if self._experiment.identity == "broker":
-            sites = self._experiment.residents
-            if reason := first_reason(SENDER_CHECKS, message, envelope.user_id, sites):
-                raise Unusable(reason)
+        if reason := self._senders.reason_against(message, envelope.user_id):
+            raise Unusable(reason)
         return message
 
     def hold(self, update_id: str, delivery: Delivery) -> None:
@@ -116,19 +121,14 @@ class Intake:
 
     def fit(self, model: Envelope) -> None:
         """Set the limits for updates of this model."""
-        is_first = bool(self._why)
-        if is_first and (lack := lack_of_memory(model.size, _MORE_COPIES, "AGGREGATOR_MEMORY")):
-            _log.warning("%s", lack)
-        self._why = ""
+        if not self._knows_model:
+            self._knows_model = True
+            if lack := lack_of_memory(model.size, _MORE_COPIES, "AGGREGATOR_MEMORY"):
+                _log.warning("%s", lack)
         self._largest = MAX_MODELS * model.size + HEAD_BYTES
-        # Assume that all updates have the largest allowed size.
-        fit = max(2, min(MAX_PREFETCH, MAX_PREFETCH_BYTES // self._largest))
-        # Subtract one for the update that is being aggregated.
-        self._normal = (MAX_PREFETCH, fit - 1) if fit <= FEW else (fit, fit)
-        if not self._resumes:
-            self._normal = (_ALL, fit)
-        if self._asked[0]:
-            self._consume()
+        self._normal = _limits_for(self._largest, self._resumes)
+        if self._asked is not None:
+            self._consume(self._asked)
 
     def patience(self, hold_s: float) -> float:
         """Returns how many seconds an update may stay unacked: ``hold_s``, or more if only a few
@@ -136,25 +136,40 @@ class Intake:
         """
         if not self._resumes:
             return float("inf")
-        return max(hold_s, min(LONGER * hold_s, LONGEST_S)) if self._normal[1] < FEW else hold_s
+        return (
+            max(hold_s, min(LONGER * hold_s, LONGEST_S)) if self._normal.in_memory < FEW else hold_s
+        )
 
     def begin(self) -> int:
         """Start to receive messages. Returns how many updates may wait for the ledger."""
-        return self._ask((1, 1))
+        return self._ask(_ONE_BY_ONE)
 
     def after(self, delivery: Delivery) -> int:
         """Adapt the limits to this message. Returns how many updates may wait for the ledger."""
-        return self._ask((1, 1) if delivery.delivery_count >= SUSPICIOUS else self._normal)
+        return self._ask(_ONE_BY_ONE if delivery.delivery_count >= SUSPICIOUS else self._normal)
 
-    def _ask(self, wanted: tuple[int, int]) -> int:
-        """Set two limits: how many updates may be unacked, and how many may be in memory. If both
-        are 1, the ledger stores each update before the broker delivers the next update.
-        """
-        if wanted != self._asked:
-            self._asked = wanted
-            self._consume()
-        return max(1, wanted[0] // 2)
+    def _ask(self, limits: _Limits) -> int:
+        if limits != self._asked:
+            self._consume(limits)
+        return max(1, limits.unacked // 2)
 
-    def _consume(self) -> None:
-        prefetch, ahead = self._asked
-        self._port.consume(prefetch, self._largest, ahead)
+    def _consume(self, limits: _Limits) -> None:
+        self._asked = limits
+        self._port.consume(limits.unacked, self._largest, limits.in_memory)
+
+
+def _limits_for(update_bytes: int, resumes: bool) -> _Limits:
+    in_memory = max(2, min(MAX_PREFETCH, MAX_PREFETCH_BYTES // update_bytes))
+    if not resumes:
+        return _Limits(_ALL, in_memory)
+    if in_memory <= FEW:
+        return _Limits(MAX_PREFETCH, in_memory - 1)  # one more is being aggregated
+    return _Limits(in_memory, in_memory)
+
+
+def _first_limit(largest: int) -> str:
+    return (
+        f"until the first model has arrived, a message may have at most {human_bytes(largest)}, a "
+        "quarter of this aggregator's memory. If the model is larger, run the aggregator with more "
+        "memory (with compose: AGGREGATOR_MEMORY in .env)"
+    )

@@ -19,6 +19,7 @@ import math
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Literal
 
 from fluffle.aggregator.best_version import publish_best
@@ -57,6 +58,7 @@ from fluffle.aggregator.observers.progress import Progress
 from fluffle.aggregator.observers.status import StatusObserver
 from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.senders import Senders
 from fluffle.aggregator.task_headers import task_headers, warn_if_unchecked
 from fluffle.base.errors import UserError, printable
 from fluffle.base.saved import saved
@@ -80,7 +82,7 @@ from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.messages import MAX_STALENESS, FromWorker
 from fluffle.schemas.run_status import SITE_REPORTED_S, TRAINED_ON
 from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
-from fluffle.schemas.stored import sends_whole_models
+from fluffle.schemas.stored import began_earlier
 from fluffle.schemas.studies import RATIONED
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.verdicts import (
@@ -124,9 +126,11 @@ class Leader:
         #: The way in which the run ended. None during the run.
         self.outcome: str | None = None
         self.presence = Presence(run.now)
-        transfer = coordinator.experiment.transfer
-        whole_models = transfer.whole_models if transfer else None
-        self._sends_whole_models = sends_whole_models(whole_models, ledger.meta)
+        table = coordinator.experiment.transfer
+        chosen = table.whole_models if table else None
+        self._sends_whole_models = began_earlier(ledger.meta) if chosen is None else chosen
+        #: The sites that have left the run, and have not trained since.
+        self._withdrawn = ledger.withdrawn()
         self._experiment = coordinator.experiment
         self._ledger = ledger
         self._port = port
@@ -147,7 +151,8 @@ class Leader:
         self._said_yardstick = ""
         self._said_lack = False
         self._resumed_from = coordinator.version
-        self._intake = Intake(port, self._experiment, resumes=ledger.durable)
+        self._senders = Senders(self._experiment, chain(*ledger.departures().values()))
+        self._intake = Intake(port, self._senders, resumes=ledger.durable)
         #: How many updates may wait for the ledger.
         self._hold_at_most = 0
         #: The open request to the helper, and the time when the leader repeats this request.
@@ -358,21 +363,25 @@ class Leader:
 
     def _hear_of_loss(self, site: str, event: Envelope) -> None:
         lost = event.headers.get(LOST_VERSION)
-        is_site = site in self._experiment.residents and self._may_speak_for(site, event.user_id)
-        if is_site and isinstance(lost, int) and lost > self._resumed_from:
+        if site not in self._experiment.residents or not isinstance(lost, int):
+            return
+        if lost > self._resumed_from and self._senders.may_speak_for(site, event.user_id):
             said = f"{site} reports that {loss_text(self._resumed_from, lost)}"
             _log.warning(said, extra={"kind": "lost versions", "every_s": _SAID_EVERY_S})
 
     def _hear_of_work(self, event: Event, sender: str | None) -> None:
         client = event.client if event.kind == "training" else event.worker
-        if client is None or not self._may_speak_for(client, sender):
+        if client is None:
             return
         experiment = self._experiment
         if client not in experiment.residents:
             # A simulated device that drops out does not take its report back.
             is_reliable = experiment.devices is None or experiment.participation.mode == "cohort"
-            if event.kind == "training" and is_reliable:
+            is_at_work = event.kind == "training" and client.isdecimal() and is_reliable
+            if is_at_work and self._senders.may_speak_for(None, sender):
                 self.coordinator.on_work(client, self._clock() + _REPORTED_S)
+            return
+        if not self._senders.may_speak_for(client, sender):
             return
         seconds = {"training": SITE_REPORTED_S, "joined": QUIET_S}.get(event.kind, -math.inf)
         self.coordinator.on_work(client, self._clock() + seconds)
@@ -380,13 +389,6 @@ class Leader:
             self.coordinator.on_joined(client)
         if event.kind == "unable":  # a site with a privacy budget reports no failure
             self._execute(self.coordinator.on_refusal(client, event.reason or ""), None)
-
-    def _may_speak_for(self, client: str, sender: str | None) -> bool:
-        """As for updates: a site speaks only for itself, and nobody else speaks for a site."""
-        if self._experiment.identity != "broker":
-            return True
-        sites = self._experiment.residents
-        return sender == client if client in sites else sender not in (None, *sites)
 
     def _seen_in(self, message: FromWorker) -> Literal["ledger", "buffer"] | None:
         if not isinstance(message, ClientUpdate):
@@ -453,6 +455,8 @@ class Leader:
                 ledger.make_version(effect, self._intake.unacked, made_s, keep)
                 self._timed("commit", started)
                 self._intake.ack()
+                if any(one.client in self._withdrawn for one in self.coordinator.buffer.closed):
+                    self._withdrawn = ledger.withdrawn()
             case SaveBuffer():
                 ledger.save_buffer(effect, self._intake.unacked, elapsed_s)
                 self._intake.ack()
@@ -461,6 +465,7 @@ class Leader:
                 _log.warning(f"rejected the first update of {client} ({reason}: {REASONS[reason]})")
             case RecordDeparture(site):
                 ledger.record_departure(site)
+                self._withdrawn = ledger.withdrawn()
             case Unmask(request):
                 ledger.check_lead()
                 self._ask(request)
@@ -554,7 +559,7 @@ class Leader:
 
     def _send_model(self, envelope: Envelope) -> None:
         # Every mailbox gets what is published, also that of a site which has withdrawn.
-        if self._experiment.residents and self._ledger.withdrawn():
+        if self._withdrawn:
             envelope = replace(envelope, on_request=True)
         self._port.publish_model(envelope)
 

@@ -12,8 +12,8 @@ REASONS: Mapping[str, str] = {
     "wrong_type": "this kind of message does not belong in this queue",
     "unknown_run": "the message belongs to another run, which may have left it in the queue",
     "forged": (
-        "the update's id does not match its client and turn, or the update was not sent by this "
-        "client's user on the broker"
+        "the update's id does not match its client and turn, or the sender is neither this site's "
+        "user on the broker nor one of participation.trusted_users"
     ),
     "no_identity": "the broker does not name the sender, but participation.identity requires this",
     "not_allowed": "the client is not in participation.residents",

@@ -25,11 +25,6 @@ def began_earlier(record: Mapping[str, Any]) -> bool:
     return not BEGUN.keys() <= record.keys()
 
 
-def sends_whole_models(chosen: bool | None, record: Mapping[str, Any]) -> bool:
-    """Returns ``transfer.whole_models``. An early run may still have workers of the preview."""
-    return began_earlier(record) if chosen is None else chosen
-
-
 def of_earlier(document: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the tables of a stored experiment. If a default has changed since the experiment was
     stored, the key gets the earlier default.

@@ -33,8 +33,8 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas.extras import extras_in
-from fluffle.schemas.messages import INITIALISE, FromWorker, assignment_id, resident_update_id
-from fluffle.schemas.site_metrics import is_mean, site_of
+from fluffle.schemas.messages import INITIALISE, assignment_id, resident_update_id
+from fluffle.schemas.site_metrics import is_mean
 from fluffle.schemas.submodel import cut, fits
 from fluffle.schemas.tables.steps import UpdateStep
 from fluffle.schemas.tensors import Spec, is_float, misfit, spec
@@ -80,13 +80,6 @@ EVALUATION_CHECKS: Sequence[tuple[str, Callable[[Evaluation, RunStamp, int], boo
     ("unknown_run", lambda e, run, _: e.run.run_id != run.run_id),
     ("forged", lambda e, _, __: is_mean(e.worker)),
     ("unknown_version", lambda e, _, version: e.version > version),
-)
-
-#: Checks that the right user of the broker has sent a message. The user is None if the broker does
-#: not confirm the sender.
-SENDER_CHECKS: Sequence[tuple[str, Callable[[FromWorker, str | None, Collection[str]], bool]]] = (
-    ("no_identity", lambda _, user, __: user is None),
-    ("forged", lambda message, user, residents: _in_anothers_name(message, user, residents)),
 )
 
 
@@ -346,15 +339,3 @@ def _is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
 def _answers_initialise(update: ClientUpdate, rules: Rules) -> bool:
     asked = (assignment_id(rules.run.run_id, INITIALISE, "0"), INITIALISE, "0")
     return (update.update_id, update.turn, update.client) == asked
-
-
-def _in_anothers_name(message: FromWorker, user: str | None, residents: Collection[str]) -> bool:
-    """Returns whether the sender has no right to send this message. Sites must not send an
-    evaluator's evaluations, or messages about other clients. Messages about a site may come only
-    from this site.
-    """
-    if isinstance(message, Evaluation):
-        site = site_of(message.worker)
-        return user in residents if site is None else user != site
-    concerns_residents = user in residents or message.client in residents
-    return concerns_residents and message.client != user

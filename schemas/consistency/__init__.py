@@ -117,6 +117,11 @@ def _check_residents(experiment: Experiment) -> None:
             )
     if len(set(residents)) < len(residents):
         raise ValueError("participation.residents names a client twice")
+    trusted = experiment.participation.trusted_users
+    if trusted is not None and experiment.identity != "broker":
+        raise NoEffect("participation.trusted_users", "without participation.identity = 'broker'")
+    if both := set(trusted or ()) & set(residents):
+        raise ValueError(f"participation.trusted_users names the site {min(both)}: remove it")
     if not clients and not residents:
         raise ValueError(
             "task.clients = 0, but there are no sites either, so nobody would train: set "

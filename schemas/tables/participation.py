@@ -88,6 +88,11 @@ class ParticipationTable(Table):
     #: and messages from other users are rejected. none: senders are not verified; use this if all
     #: processes share one user on the broker. Default: broker if there are sites, else none.
     identity: Literal["broker", "none"] | None = None
+    #: With identity = "broker": the only users of the broker that may act as evaluators or workers,
+    #: such as ["evaluator"]. Default: every user that has never been a site of this run.
+    trusted_users: Annotated[
+        Annotated[tuple[str, ...], Field(strict=False)] | None, MayChange()
+    ] = None
 
 
 def separation_of(table: ParticipationTable) -> int:

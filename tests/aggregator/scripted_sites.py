@@ -33,6 +33,7 @@ class SiteFederation(Federation):
         tables["aggregation"] = {"keep_updates": False, **tables.get("aggregation", {})}
         tables["experiment"] = {"versions": 100, **tables.get("experiment", {})}
         participation = {"residents": list(sites), "identity": identity, "mode": mode}
+        participation |= tables.pop("participation", {})
         super().__init__(folder, task={"clients": 0}, participation=participation, **tables)
 
     def start(self) -> None:

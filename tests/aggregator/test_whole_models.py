@@ -1,13 +1,16 @@
-"""Workers of the preview of 0.1.0 cannot read a model in parts."""
+"""When a model travels whole, and when in parts."""
 
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.parts import is_large
-from fluffle.schemas.stored import sends_whole_models
+from fluffle.schemas.studies import WITHDRAWN
 from tests.aggregator.scripted import Federation
+from tests.aggregator.scripted_sites import SiteFederation
 
 
 @pytest.mark.parametrize(("chosen", "whole_bytes"), [(None, MIB), (True, 16 * MIB)])
@@ -19,6 +22,29 @@ def test_the_key_keeps_larger_models_whole(tmp_path, chosen, whole_bytes):
     assert is_large(replace(model, content=bytes(whole_bytes + 1)))
 
 
-def test_an_early_run_keeps_them_whole_unless_the_key_says_otherwise():
-    assert sends_whole_models(None, record={})
-    assert not sends_whole_models(False, record={})
+@pytest.mark.parametrize(("chosen", "in_parts"), [(None, False), (False, True)])
+def test_an_early_run_keeps_them_whole_unless_the_key_says_otherwise(tmp_path, chosen, in_parts):
+    Federation(tmp_path).die()
+    with closing(sqlite3.connect(tmp_path / "ledger.sqlite")) as db, db:
+        db.execute("DELETE FROM meta WHERE key = 'defaults_of'")
+    (tmp_path / "ledger.sha256").unlink()
+    federation = Federation(tmp_path, transfer={"whole_models": chosen})
+    federation.answer(1)
+    model = federation.worker.newest_model()
+    assert is_large(replace(model, content=bytes(16 * MIB))) == in_parts
+
+
+def test_no_mailbox_gets_weights_while_a_site_is_withdrawn(tmp_path):
+    run = SiteFederation(tmp_path, "ab", aggregation={"quorum": 1, "strategy": "fedbuff"})
+
+    def is_in_parts_after(site):
+        run.train(site)
+        return is_large(run.worker.newest_model())
+
+    assert not is_in_parts_after("b")
+    run.tell("b", "unable", f"{WITHDRAWN}the study")
+    assert is_in_parts_after("a")
+    run.die()
+    run.start()
+    assert is_in_parts_after("a")
+    assert not is_in_parts_after("b")

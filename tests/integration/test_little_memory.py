@@ -5,6 +5,7 @@ import threading
 import numpy as np
 
 from fluffle.aggregator.intake import Intake
+from fluffle.aggregator.senders import Senders
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
@@ -27,7 +28,7 @@ def model_of(size, final=False):
 
 def test_the_aggregator_warns_once(said):
     for size in (10**3, 10**15):
-        intake = Intake(EmbeddedBroker().aggregator(), EXPERIMENT, resumes=True)
+        intake = Intake(EmbeddedBroker().aggregator(), Senders(EXPERIMENT, ()), resumes=True)
         intake.fit(model_of(size))
         intake.fit(model_of(size))
     (line,) = said
