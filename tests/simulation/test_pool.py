@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fluffle.executors.interface import Elsewhere
+from fluffle.executors.interface import RemoteExecutor
 from fluffle.simulation.pool import Pool
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.job_slot import open_slot
@@ -120,7 +120,7 @@ def test_an_error_is_raised_where_the_result_is_waited_for() -> None:
     pool.close()
 
 
-class Counting(ThreadPoolExecutor, Elsewhere):
+class Counting(ThreadPoolExecutor, RemoteExecutor):
     """One slot with a reserve. Notes how many jobs each call has."""
 
     slots = 1
@@ -152,7 +152,7 @@ def test_short_jobs_of_a_round_share_calls_but_not_their_errors():
         return lambda trainers: 1 / (number - 41)
 
     with Counting() as executor:
-        pool = Pool(make_trainer, 1, backlog=1000, elsewhere=executor)
+        pool = Pool(make_trainer, 1, backlog=1000, remote=executor)
         jobs = behind_a_gate(pool, [lambda n=number: make(n) for number in range(100)])
         with pytest.raises(OSError, match="state"):
             pool.wait(jobs.pop(40))
@@ -173,7 +173,7 @@ def test_long_jobs_are_in_reserve_only_in_a_round(length, order):
         return lambda: lambda trainers: time.sleep(0.05) or done.append(name)
 
     with Counting() as executor:
-        pool = Pool(make_trainer, 1, elsewhere=executor)
+        pool = Pool(make_trainer, 1, remote=executor)
         jobs = [pool.submit(0.0, lambda: lambda trainers: gate.wait() and time.sleep(0.05), length)]
         jobs += [pool.submit(2.0, slow("later"), length), pool.submit(1.0, slow("urgent"), length)]
         gate.set()

@@ -22,7 +22,7 @@ from tests.simulation.stopping import Crash, experiment, record, start
 NOT_SAVED = {
     "Interrupted": """clock service busy_s earlier_s events crashes _arrivals _checkpoint _clients
         _code _evaluations _event_log _events _experiment _folder _helper _port _schedule _own_state
-        _started _states _stop _trainers _elsewhere devices slots""",
+        _started _states _stop _trainers _remote devices slots""",
     "Clock": "",
     "Arrivals": "_always_there _clients _count _next_start _service",
     "Clients": """trainings _at_work _counts _events _fetched _log _meanwhile _patience_s _pool

@@ -18,7 +18,7 @@ from typing import Any
 from fluffle.base.errors import describe
 from fluffle.base.logs import silenced
 from fluffle.executors.choice import make_executor
-from fluffle.executors.interface import Elsewhere, SetUp
+from fluffle.executors.interface import RemoteExecutor, SetUp
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of, hashes_of
 from fluffle.plugins.plain_code import plain_files
@@ -52,7 +52,7 @@ def processes_with_task(
     cluster: Any = None,
     common: tuple[type, ...] = (),
     reserves: bool = False,
-) -> Elsewhere:
+) -> RemoteExecutor:
     """Returns an executor whose processes have loaded the plan's task. Raises: UserError.
 
     names: the users' classes that the processes need.

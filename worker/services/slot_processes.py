@@ -23,7 +23,7 @@ from typing import TypeVar
 
 from fluffle.base.logs import silenced
 from fluffle.executors.errors import AtBreakpoint, Broken
-from fluffle.executors.interface import Elsewhere
+from fluffle.executors.interface import RemoteExecutor
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.provenance import DataDescription
 from fluffle.schemas.tensors import Spec, misfit, spec
@@ -80,7 +80,7 @@ class SlotProcesses:
         #: The base of the newest training; None before a plan's first training.
         self._base: _Base | None = None
         #: None if the slots must train this plan themselves.
-        self._executor: Elsewhere | None = None
+        self._executor: RemoteExecutor | None = None
 
     @property
     def devices(self) -> frozenset[str]:

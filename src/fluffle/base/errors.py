@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from fluffle.base.own_frames import own_frames
 
 #: How many causes of an error are searched for the user's code. Causes can form a circle.
-_MOST_CAUSES = 20
+_MAX_CAUSES = 20
 
 
 class OneLine(BaseException):
@@ -99,7 +99,7 @@ def origin_of(error: BaseException) -> BaseException | None:
     ``UserError`` explains itself, so it is no origin.
     """
     cause: BaseException | None = error
-    for _ in range(_MOST_CAUSES):
+    for _ in range(_MAX_CAUSES):
         if cause is None:
             break
         if not isinstance(cause, UserError) and own_frames(cause):

@@ -86,7 +86,7 @@ def saved() -> Callable[[], None]:
 def _saved_torch(torch: Any) -> Callable[[], None]:
     """As ``saved``, for PyTorch, which has a generator on each device."""
     of_cpu = torch.get_rng_state()
-    # To ask earlier would start CUDA, which takes memory on the card.
+    # To ask earlier would start CUDA, which takes memory on the GPU.
     of_cards = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else None
     of_mac = torch.mps.get_rng_state() if torch.backends.mps.is_available() else None
 
@@ -181,7 +181,7 @@ def _of_torch(torch: Any, uses_cuda: bool) -> list[_Generator]:
         found.append(_of_device(torch.mps, torch.mps.manual_seed))
     kinds = (getattr(torch, name, None) for name in ("cuda", "xpu", "accelerator"))
     has_card = any(kind is not None and kind.is_available() for kind in kinds)
-    # ``torch.manual_seed`` also seeds the cards that start later. But it is slow.
+    # ``torch.manual_seed`` also seeds the GPUs that start later. But it is slow.
     seed = torch.manual_seed if has_card else torch.default_generator.manual_seed
     return [*found, _of_device(torch, seed)]
 

@@ -80,6 +80,7 @@ MOVED = {
     "settings": "config.differences",
     "shipped": "config.lookup",
     "signals": "base.signals",
+    "simulation.room": "simulation.disk_space",
     "site_folder": "sites.folder",
     "site_keys": "sites.keys",
     "site_service": "sites.service",

@@ -9,7 +9,7 @@ from types import FrameType
 #: The beginning of the name of a module that Fluffle has loaded from a user's file.
 OWN_MODULE = "fluffle.plugins.user_code.own_"
 #: Of a deeper traceback, only the last frames are shown.
-_MOST_FRAMES = 20
+_MAX_FRAMES = 20
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 _KEPT = "fluffle_own_frames"
 _NOT_OWN = ("site-packages", "dist-packages", "<frozen ", "__autograph_generated")
@@ -20,7 +20,7 @@ def own_frames(error: BaseException) -> list[str]:
     if kept := error.__dict__.get(_KEPT):
         return list(kept)
     own = [step for step in traceback.walk_tb(error.__traceback__) if _is_own(step[0])]
-    return traceback.StackSummary.extract(iter(own[-_MOST_FRAMES:])).format()
+    return traceback.StackSummary.extract(iter(own[-_MAX_FRAMES:])).format()
 
 
 def keep_own_frames(error: BaseException, frames: list[str]) -> None:

@@ -14,7 +14,7 @@ from fluffle.base.own_frames import own_frames
 _log = logging.getLogger(__name__)
 
 #: A run shows the tracebacks of at most this many different places.
-_MOST_PLACES = 3
+_MAX_PLACES = 3
 
 
 @dataclass
@@ -50,7 +50,7 @@ def show_once(error: BaseException) -> None:
         return
     frames = "\n".join(own_frames(origin))
     with _lock:
-        if frames in _failures.tracebacks or len(_failures.tracebacks) >= _MOST_PLACES:
+        if frames in _failures.tracebacks or len(_failures.tracebacks) >= _MAX_PLACES:
             return
         _failures.tracebacks.add(frames)
         _failures.first = _failures.first or origin

@@ -48,7 +48,7 @@ def document_of(source: Source) -> tuple[dict[str, Any], Path]:
     if isinstance(source, Experiment):
         return source.model_dump(mode="json", exclude_unset=True), Path()
     if isinstance(source, Mapping):
-        document = copy.deepcopy(_plain(source))
+        document = copy.deepcopy(plain_value(source))
         for table, key in _MEANT.items():
             if isinstance(document.get(table), str):
                 document[table] = {key: document[table]}
@@ -96,7 +96,7 @@ def resolve(
     """
     document, folder = document_of(source)
     where = "settings" if isinstance(source, Mapping | Experiment) else str(source)
-    given = {key.replace("__", "."): _plain(value) for key, value in (overrides or {}).items()}
+    given = {key.replace("__", "."): plain_value(value) for key, value in (overrides or {}).items()}
     # Set the strategy first, because it decides which other keys exist.
     for key in sorted(given, key=lambda key: key not in ("strategy", "aggregation.strategy")):
         _lay(document, key, given[key])
@@ -148,16 +148,16 @@ def _merge(table: dict[str, Any], more: Mapping[str, Any]) -> None:
             table[key] = value
 
 
-def _plain(value: Any) -> Any:
+def plain_value(value: Any) -> Any:
     """Convert a value to what an experiment file can contain: NumPy's numbers to Python's, and
     classes to names that this process can load.
     """
     if isinstance(value, type):
         return give(value)
     if isinstance(value, Mapping):
-        return {str(key): _plain(one) for key, one in value.items()}
+        return {str(key): plain_value(one) for key, one in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(one) for one in value]
+        return [plain_value(one) for one in value]
     if isinstance(value, Path):
         return str(value)
     if type(value).__module__ == "numpy" and hasattr(value, "tolist"):

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fluffle.config.earlier import began_without_defaults
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of
 from fluffle.schemas import Experiment, UserError
@@ -34,7 +35,7 @@ def add_task_defaults(
     made: object = None
     if name.startswith(f"{user_code.HERE}:"):
         made = user_code.registered(name, "task")
-    elif folders and _names_language_task(name, code) and not _began_without(folders.out):
+    elif folders and _names_language_task(name, code) and not began_without_defaults(folders.out):
         with suppress(UserError):  # the run's checks report it, with its place
             made = _settings_in_file(name, code, folders.data)
     _deal_by_owner(document, made)
@@ -56,16 +57,6 @@ def warn_of_unset_keys(experiment: Experiment, code: Path) -> None:
 def _names_language_task(name: str, code: Path) -> bool:
     """Other files must not be imported yet: they may import TensorFlow before it is set up."""
     return any(b"language_task" in content for content in files_of([name], code).values())
-
-
-def _began_without(out: str | Path | None) -> bool:
-    """Returns whether release 0.4.0, or an aggregator alone, has begun this run or sweep."""
-    from fluffle.aggregator.ledger.provenance import PROVENANCE, stages_of
-    from fluffle.worker.language.earlier import INPUTS
-
-    files = [*Path(out).glob(PROVENANCE), *Path(out).glob(f"*/{PROVENANCE}")] if out else []
-    firsts = (stage for file in files for stage in stages_of(file.parent, {})[:1])
-    return any(getattr(stage.data.of_model, "inputs", None) != INPUTS for stage in firsts)
 
 
 def _settings_in_file(name: str, code: Path, data: str | Path | None) -> object:

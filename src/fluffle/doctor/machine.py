@@ -108,15 +108,15 @@ def find_gpu() -> Finding:
     listed = _output("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader")
     if not listed:
         return _other_gpu()
-    cards = listed.splitlines()
+    gpus = listed.splitlines()
     installed = [name for name, one in _ENGINES.items() if importlib.util.find_spec(one.module)]
     seen = {}
     for name in installed:
         counted = _output(sys.executable, "-c", _ENGINES[name].script, timeout_s=_IMPORT_S)
         seen[name] = int(counted) if counted.isdigit() else 0
-    facts = {"cards": cards, "usable": max(seen.values(), default=0)}
+    facts = {"cards": gpus, "usable": max(seen.values(), default=0)}
     usable = ", ".join(f"{engine} can use {count or 'none'}" for engine, count in seen.items())
-    found = f"{'; '.join(cards)}; {usable or 'no engine is installed'}"
+    found = f"{'; '.join(gpus)}; {usable or 'no engine is installed'}"
     ways = "; ".join(f"for {name}, {_ENGINES[name].with_cuda}" for name in installed or _ENGINES)
     remedy = f"{ways}. The packages include CUDA; the driver must be recent enough."
     return Finding.of("gpu", found, "" if facts["usable"] else remedy, facts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fluffle.executors.cluster import Cluster
-from fluffle.executors.interface import Elsewhere, SetUp
+from fluffle.executors.interface import RemoteExecutor, SetUp
 from fluffle.executors.parcels import Reducer, as_usual, pack
 from fluffle.executors.processes import Processes
 
@@ -18,7 +18,7 @@ def make_executor(
     reducer: Reducer = as_usual,
     reserves: bool = False,
     calls_stop: bool = False,
-) -> Elsewhere:
+) -> RemoteExecutor:
     """Returns an executor with this number of processes on this machine, or else on a cluster.
 
     cluster: the address of a Dask scheduler, or a client or cluster of Dask.

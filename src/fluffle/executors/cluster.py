@@ -25,7 +25,7 @@ from fluffle.base.errors import UserError, describe, needs
 from fluffle.base.sizes import human_bytes
 from fluffle.executors.cluster_worker import RELEASE, work
 from fluffle.executors.errors import Broken, Lost
-from fluffle.executors.interface import Elsewhere, settle
+from fluffle.executors.interface import RemoteExecutor, settle
 from fluffle.executors.parcels import Commons, Parcel, unpack
 
 _log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class _Stored:
     task: Any
 
 
-class Cluster(Elsewhere):
+class Cluster(RemoteExecutor):
     """Each worker process of the cluster is one slot, unless it pauses. Workers may join and
     leave.
     """
@@ -113,7 +113,7 @@ class Cluster(Elsewhere):
         self._at_end.close()
 
     def stop_waiting(self) -> None:
-        """As ``Elsewhere.stop_waiting``."""
+        """As ``RemoteExecutor.stop_waiting``."""
         self._is_patient = False
 
     def _store(self, parcel: Parcel) -> _Stored:

@@ -12,7 +12,7 @@ from typing import Any
 SetUp = Sequence[Callable[[], object]]
 
 
-class Elsewhere(Executor):
+class RemoteExecutor(Executor):
     """Calls functions in other processes, one at a time in each. If a process ends, its functions
     run again in another one. A future raises its function's error, or ``Broken``.
 

@@ -25,7 +25,7 @@ from typing import Any
 from fluffle.base.errors import describe
 from fluffle.executors.child import Ticket, outlive_sigterm
 from fluffle.executors.errors import Broken
-from fluffle.executors.interface import Elsewhere, settle
+from fluffle.executors.interface import RemoteExecutor, settle
 from fluffle.executors.parcels import Commons, Parcel, pack
 from fluffle.executors.shared_memory import Place, SharedMemory
 
@@ -37,7 +37,7 @@ _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "VECLI
 #: A process gets calls in reserve for at most this time, in seconds. A longer reserve would wait
 #: while other processes are idle.
 _RESERVE_S = 0.05
-_MOST_AHEAD = 4
+_MAX_AHEAD = 4
 #: How often to look for a process that has ended although its connection is open, in seconds.
 _LOOK_S = 1.0
 #: How long a process may take to stop before it is killed, in seconds.
@@ -109,7 +109,7 @@ class _Child:
         self.answers.close()
 
 
-class Processes(Elsewhere):
+class Processes(RemoteExecutor):
     """Starts its processes at the first call. A thread, the *watcher*, takes their answers."""
 
     def __init__(
@@ -123,7 +123,7 @@ class Processes(Elsewhere):
         """The arguments are those of ``make_executor``."""
         self.slots = count
         self.ahead = 0
-        self._most_ahead = _MOST_AHEAD if reserves else 0
+        self._max_ahead = _MAX_AHEAD if reserves else 0
         #: The signal for a process whose work is cancelled.
         self._cancel = signal.SIGTERM if calls_stop else signal.SIGKILL
         self._memory = SharedMemory()
@@ -238,7 +238,7 @@ class Processes(Elsewhere):
             if not call.is_set_up:
                 self._memory.free(call.place)
                 self._usual_s += (now - child.since - self._usual_s) / 4
-                self.ahead = min(self._most_ahead, int(_RESERVE_S / self._usual_s))
+                self.ahead = min(self._max_ahead, int(_RESERVE_S / self._usual_s))
                 self._failed_starts = 0
             child.since = now
             self._deal()

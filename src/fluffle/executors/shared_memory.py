@@ -30,7 +30,7 @@ class Place(NamedTuple):
     size: int
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """The space that the parcel reserves. Pages that nobody writes need no memory."""
         return max(mmap.ALLOCATIONGRANULARITY, 1 << (self.size - 1).bit_length())
 
@@ -42,17 +42,17 @@ class SharedMemory:
         """descriptor: the inherited file. Default: a new file."""
         self.descriptor = _nameless_file() if descriptor is None else descriptor
         self._end = 0
-        #: The starts of the free places, by their room.
+        #: The starts of the free places, by their capacity.
         self._free: defaultdict[int, deque[int]] = defaultdict(deque)
         self._whole = memoryview(b"")
 
     def put(self, parcel: Parcel) -> Place:
         """Store a parcel until ``free`` is called. Raises: OSError."""
         place = Place(self._end, sum(map(len, parcel)))
-        if free := self._free[place.room]:
+        if free := self._free[place.capacity]:
             place = Place(free.pop(), place.size)
         else:
-            self._end += place.room
+            self._end += place.capacity
         position = place.start
         for part in parcel:
             rest = memoryview(part)
@@ -64,7 +64,7 @@ class SharedMemory:
 
     def free(self, place: Place) -> None:
         """Let a later parcel use this place. Any thread may call this method at any time."""
-        self._free[place.room].append(place.start)
+        self._free[place.capacity].append(place.start)
 
     def copy_of(self, place: Place) -> Any:
         """Returns the value at this place. It stays valid when the place is used again."""

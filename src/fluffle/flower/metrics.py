@@ -13,7 +13,7 @@ from fluffle.schemas.fields import MAX_METRICS
 OF_CLIENTS = "clients_"
 #: How many numbers of one source a run folder stores. An evaluation has two sources, the server and
 #: the clients, and may get two usual names.
-_MOST = MAX_METRICS // 2 - 1
+_MAX_PER_SOURCE = MAX_METRICS // 2 - 1
 
 
 def flat(metrics: Mapping[str, Any] | None, most: int = MAX_METRICS) -> dict[str, float]:
@@ -54,9 +54,9 @@ def of_evaluation(
     server: Mapping[str, Any] | None, clients: Mapping[str, Any] | None
 ) -> dict[str, float]:
     """Returns the metrics of a version, from what the server and the clients have measured."""
-    of_clients = flat(clients, _MOST)
-    of_server = flat(server, 2 * _MOST - len(of_clients))
-    of_clients = flat(clients, 2 * _MOST - len(of_server))
+    of_clients = flat(clients, _MAX_PER_SOURCE)
+    of_server = flat(server, 2 * _MAX_PER_SOURCE - len(of_clients))
+    of_clients = flat(clients, 2 * _MAX_PER_SOURCE - len(of_server))
     named = {f"{OF_CLIENTS}{name}": value for name, value in of_clients.items()}
     return with_usual_names(of_server | named)
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.flower.earlier import stored_config
 from fluffle.flower.generators import alone, seed_of
 from fluffle.flower.metrics import of_evaluation
 from fluffle.flower.nodes import Nodes
@@ -123,7 +124,7 @@ class FlowerTask(ArrayTask):
         knows the version's evaluation.
         """
         if self._sent.configs:
-            return self._sent.stored_config(version + 1)
+            return stored_config(self._sent, version + 1)
         started = self._started
         with alone(seed_of(self.seed, version, 1)):
             return started.config(version + 1, weights)

@@ -2,7 +2,7 @@
 
 /metrics   the numbers, for Prometheus
 /livez     200: the process answers
-/healthz   the older name of /livez
+/healthz   the same as /livez
 /readyz    200 if the service is connected to its broker and works; else 503 and the reason
 """
 

@@ -30,6 +30,7 @@ from types import ModuleType
 
 from fluffle.base.errors import UserError, contained, describe
 from fluffle.base.own_frames import OWN_MODULE
+from fluffle.plugins.earlier import import_hint
 
 #: The prefix of names for classes that were defined in this process.
 HERE = "python"
@@ -41,12 +42,6 @@ _stamps: dict[Path, int] = {}
 #: The folders that loading has added to the module path.
 _added_folders: set[str] = set()
 _NAME = re.compile(r"[^:]+:[^\W\d]\w*")
-#: Matches imports such as ``from worker import …``, which worked in earlier releases. Now this
-#: import must be ``from fluffle.worker import …``.
-_ROOM = re.compile(
-    r"from (?P<module>(?P<room>aggregator|broker|schemas|simulation|worker)\b[\w.]*)"
-    r" import (?P<names>[\w, ]+)$"
-)
 #: The environment variable with the files that this process or its parents have loaded.
 _FILES = "FLUFFLE_OWN_FILES"
 #: Makes this module a package that contains the users' files.
@@ -137,20 +132,7 @@ def explain(error: BaseException, path: Path) -> str:
     if isinstance(error, SyntaxError):
         lines.append(error.lineno)
     where = f"{path.name}, line {lines[-1]}: " if lines else ""
-    return f"{where}{describe(error, 500)}{_new_import(error, frames)}"
-
-
-def _new_import(error: BaseException, frames: traceback.StackSummary) -> str:
-    """If an import worked only in earlier releases, returns how to write it now."""
-    old = _ROOM.match(frames[-1].line or "") if frames else None
-    if not isinstance(error, ModuleNotFoundError) or old is None:
-        return ""
-    names = [name.strip() for name in old["names"].split(",")]
-    homes = getattr(sys.modules["fluffle"], "_HOMES", {})
-    room = f"fluffle.{old['room']}"
-    offered = all(homes.get(name, "").startswith(room) for name in names)
-    home = "fluffle" if offered else f"fluffle.{old['module']}"
-    return f"; write: from {home} import {', '.join(names)}"
+    return f"{where}{describe(error, 500)}{import_hint(error, frames)}"
 
 
 def forget_changed() -> None:

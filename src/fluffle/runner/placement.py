@@ -14,7 +14,7 @@ from fluffle.schemas import Experiment, Plan, UserError
 if TYPE_CHECKING:
     from fluffle.aggregator.run_context import RunContext
     from fluffle.broker import Broker
-    from fluffle.executors.interface import Elsewhere
+    from fluffle.executors.interface import RemoteExecutor
 
 _log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class Placement:
             return experiment.in_flight
         return min(experiment.in_flight, self.slots * max(1, self.workers))
 
-    def elsewhere(self, run: RunContext) -> Elsewhere | None:
+    def remote_executor(self, run: RunContext) -> RemoteExecutor | None:
         """Returns the executor of a simulation's trainings; None if threads of this process do
         them. Raises: UserError.
         """

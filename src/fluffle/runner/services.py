@@ -178,13 +178,13 @@ def _simulated(
             "clients, add --set devices.preset=phones (in Python: devices={'preset': 'phones'}).",
         )
     configure(placement.slots, run.experiment.training.engine)
-    if (elsewhere := placement.elsewhere(run)) is not None:
-        stack.callback(elsewhere.shutdown, cancel_futures=True)
+    if (remote := placement.remote_executor(run)) is not None:
+        stack.callback(remote.shutdown, cancel_futures=True)
     resumption.prepare()
     return VirtualRun(
         run,
         slots=placement.slots,
-        elsewhere=elsewhere,
+        remote=remote,
         # Store the clients' own models, so that they can be exported.
         states=ClientStates(run.folder / STATES) if run.experiment.keeps_models else None,
         trainers=shared.of if shared else make_trainer,

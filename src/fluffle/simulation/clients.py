@@ -17,8 +17,7 @@ With the same replies, a new generator reaches the same action.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -36,11 +35,11 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.codec import encoded_size
 from fluffle.schemas.rounded_model import as_received
-from fluffle.simulation.bundles import Bundle
 from fluffle.simulation.events import EventLog, Events
+from fluffle.simulation.in_flight import InFlight, Running
 from fluffle.simulation.jobs import WORKER, InitialJob, TurnStart
 from fluffle.simulation.needed_states import NeededStates
-from fluffle.simulation.trainings import PendingTraining, Trainings
+from fluffle.simulation.trainings import Trainings
 from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.services.answers import (
@@ -74,42 +73,6 @@ from fluffle.worker.tasks.usable import first_usable_client
 
 if TYPE_CHECKING:
     from fluffle.worker.tasks.task import Task
-
-
-@dataclass(slots=True)
-class InFlight:
-    """A client that has a turn, and the virtual time that this turn has reached."""
-
-    assignment: Assignment
-    #: The time that the turn has reached, which may be later than the virtual clock.
-    at: float
-    #: How many times the client's device has lost this turn before.
-    lost_before: int
-    #: Whether any virtual time has passed in the turn since its last event.
-    waited: bool = False
-    #: The time when the client's device started the turn, and the turn's outcome. None before the
-    #: start.
-    begun: TurnStart | None = None
-    answered: bool = False
-    #: What the turn's actions have received so far. Empty when they have ended.
-    replies: list[Any] = field(default_factory=list)
-    actions: Actions = field(init=False)
-    running: Running | None = field(init=False, default=None)
-
-    def wait(self, seconds: float) -> None:
-        """Make the turn longer by this virtual time."""
-        self.at += seconds
-        self.waited = True
-
-
-@dataclass(frozen=True, slots=True)
-class Running:
-    """A training that runs now, although its result is due at a later virtual time."""
-
-    base: GlobalModel
-    #: The number of the event at which the training's result is due.
-    event: int
-    training: PendingTraining
 
 
 class Clients:
@@ -417,24 +380,6 @@ class Clients:
         self._log.note("lost", client=client, turn=number, where=where)
         sent = begun.upload if where == "upload" else 0
         self._tell_lost(f"lost_{where}", sent, begun.download)
-
-
-def bundles_of(subjects: Iterable[object]) -> list[tuple[int, list[InFlight]]]:
-    """Returns the turns among these subjects of events that already train together. Each group
-    comes with the size that its bundle had, because a result depends on this size.
-    """
-    groups: dict[Bundle, list[InFlight]] = {}
-    for turn in subjects:
-        if isinstance(turn, InFlight) and turn.running and (bundle := turn.running.training.bundle):
-            groups.setdefault(bundle, []).append(turn)
-    return [(bundle.size, turns) for bundle, turns in groups.items()]
-
-
-def bytes_in_flight(subjects: Iterable[object]) -> int:
-    """Returns the size of the models and updates that the turns among these subjects hold."""
-    turns = [turn for turn in subjects if isinstance(turn, InFlight)]
-    held = {id(one): one for turn in turns for one in (turn.assignment, *turn.replies)}
-    return sum(payload_bytes(m.payload or {}) for m in held.values() if isinstance(m, Message))
 
 
 def _counting(plan: Plan) -> Callable[[str], int]:

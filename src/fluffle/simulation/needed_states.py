@@ -17,16 +17,13 @@ or ends now, the ledger names that state, and an export uses it.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.schemas import ClientUpdate
 from fluffle.schemas.messages import state_name
+from fluffle.simulation.in_flight import InFlight
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.services.client_state import ClientStates
-
-if TYPE_CHECKING:
-    from fluffle.simulation.clients import InFlight
 
 
 class NeededStates:

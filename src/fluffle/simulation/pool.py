@@ -22,7 +22,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from fluffle.base.sizes import MIB
 from fluffle.executors.errors import AtBreakpoint, Lost
-from fluffle.executors.interface import Elsewhere
+from fluffle.executors.interface import RemoteExecutor
 from fluffle.worker.services.job_slot import Done, MakeTrainer, Reports, Trainers, do, open_slot
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ T = TypeVar("T")
 #: client's state in memory.
 MakeJob = Callable[[], Callable[[Trainers], T]]
 #: A call has at most this many jobs, which usually take at most this many seconds together.
-_MOST_IN_CALL = 8
+_MAX_IN_CALL = 8
 _CALL_S = 0.04
 #: The results that wait have at most this size, but each slot may always be two results ahead.
 _BACKLOG_BYTES = 256 * MIB
@@ -60,16 +60,16 @@ class Pool:
         make_trainer: MakeTrainer,
         slots: int,
         backlog: int = 64,
-        elsewhere: Elsewhere | None = None,
+        remote: RemoteExecutor | None = None,
     ) -> None:
-        """elsewhere: an executor whose processes are slots. Default: the slots are threads, and
+        """remote: an executor whose processes are slots. Default: the slots are threads, and
         each creates its own trainer with ``make_trainer``.
         """
-        threads = slots if elsewhere is None else 1
+        threads = slots if remote is None else 1
         self._here = ThreadPoolExecutor(threads, "slot", open_slot, (make_trainer,))
         self._threads = threads
-        self._elsewhere = elsewhere
-        self._executor: Executor = elsewhere or self._here
+        self._remote = remote
+        self._executor: Executor = remote or self._here
         self._max_backlog = backlog
         #: The usual size of a result, once it is known.
         self.result_bytes = 0
@@ -99,7 +99,7 @@ class Pool:
     @property
     def slots(self) -> int:
         """The number of slots. A cluster without workers counts as one, for which jobs wait."""
-        return self._threads if self._elsewhere is None else max(1, self._elsewhere.slots)
+        return self._threads if self._remote is None else max(1, self._remote.slots)
 
     @property
     def _backlog(self) -> int:
@@ -231,13 +231,13 @@ class Pool:
         round, a more urgent job can come at any time, and must not wait behind a long reserve.
         """
         may_wait = bool(job.length) or self._usual_s < _CALL_S
-        return self._elsewhere.ahead if self._elsewhere and may_wait else 0
+        return self._remote.ahead if self._remote and may_wait else 0
 
     def _call_with(self, first: PoolJob[Any]) -> list[PoolJob[Any]]:
         """Begin this job, and those of its round that share its call. Returns them. Together they
         are at most half as long as a slot's share of the waiting jobs.
         """
-        by_time = int(_CALL_S / max(self._usual_s, _CALL_S / _MOST_IN_CALL))
+        by_time = int(_CALL_S / max(self._usual_s, _CALL_S / _MAX_IN_CALL))
         by_backlog = (self._backlog - self._uncollected) // self.slots
         count = min(by_time, by_backlog) if first.shares else 1
         room = self._length / (2 * self.slots) - first.length

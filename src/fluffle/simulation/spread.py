@@ -9,7 +9,7 @@ from fluffle.aggregator.ledger.provenance import named_classes
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.errors import describe
 from fluffle.executors.errors import Broken
-from fluffle.executors.interface import Elsewhere
+from fluffle.executors.interface import RemoteExecutor
 from fluffle.schemas import Experiment, GlobalModel, Plan
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.job_slot import open_slot
@@ -17,7 +17,7 @@ from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.training.interface import LocalTrainer
 
 
-def spread(run: RunContext, processes: int, cluster: Any = None) -> Elsewhere:
+def spread(run: RunContext, processes: int, cluster: Any = None) -> RemoteExecutor:
     """Returns an executor whose processes are slots of this run. The arguments are those of
     ``make_executor``. Raises: UserError.
     """

@@ -32,9 +32,10 @@ from fluffle.aggregator.ledger.archive import Archive, Place
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Assignment, ClientFailed, ClientUpdate, Evaluation, GlobalModel
 from fluffle.simulation.arrivals import Arrivals
-from fluffle.simulation.clients import Clients, InFlight
+from fluffle.simulation.clients import Clients
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import Clock
+from fluffle.simulation.in_flight import InFlight
 from fluffle.simulation.jobs import TurnStart
 from fluffle.simulation.values import names_of
 from fluffle.worker.devices.devices import DeviceOutcome, Hardware

@@ -29,20 +29,21 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.extras import is_built_in
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.executors.interface import Elsewhere
+from fluffle.executors.interface import RemoteExecutor
 from fluffle.helper.service import own_helper
 from fluffle.schemas import Experiment, GlobalModel, Plan, Tensors, UserError
 from fluffle.schemas.consistency.decisions import UNIFORM
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.simulation.arrivals import Arrivals
 from fluffle.simulation.checkpoints import About, Checkpoint, save
-from fluffle.simulation.clients import Clients, bundles_of, bytes_in_flight
+from fluffle.simulation.clients import Clients
+from fluffle.simulation.disk_space import check_disk_space
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
+from fluffle.simulation.in_flight import bundles_of, bytes_in_flight
 from fluffle.simulation.own_state import OwnState
 from fluffle.simulation.pool import Pool
 from fluffle.simulation.port import DirectPort
-from fluffle.simulation.room import check_room
 from fluffle.simulation.schedule import Schedule
 from fluffle.simulation.state import put_back, state_of
 from fluffle.simulation.trainings import Trainings
@@ -65,12 +66,12 @@ class VirtualRun:
         run: RunContext,
         *,
         slots: int,
-        elsewhere: Elsewhere | None = None,
+        remote: RemoteExecutor | None = None,
         states: ClientStates | None = None,
         trainers: Callable[[Plan], LocalTrainer] = make_trainer,
         checkpoint: Checkpoint | None = None,
     ) -> None:
-        """elsewhere: the processes that train. Default: ``slots`` threads.
+        """remote: the processes that train. Default: ``slots`` threads.
         trainers: a function that returns a trainer for each thread. By default, each thread gets a
         new trainer.
         checkpoint: from which the run continues (``resuming``).
@@ -94,7 +95,7 @@ class VirtualRun:
         self._experiment = experiment
         #: The number of slots. With a cluster, it is known at the end of the run.
         self.slots = slots
-        self._elsewhere = elsewhere
+        self._remote = remote
         self._trainers = trainers
         self._events = Events(self.clock)
         self._states = states or ClientStates()
@@ -113,8 +114,8 @@ class VirtualRun:
     def stop(self) -> None:
         """Save a checkpoint soon, and stop. Any thread may call this method."""
         self._stop.set()
-        if self._elsewhere is not None:
-            self._elsewhere.stop_waiting()
+        if self._remote is not None:
+            self._remote.stop_waiting()
 
     def run(self) -> str:
         """Run the experiment to its end. Returns "finished", "failed", "aborted" or "stopped".
@@ -129,7 +130,7 @@ class VirtualRun:
             stack.callback(self.service.close)
             self._event_log = EventLog(self._folder / EVENTS, self.clock)
             stack.callback(self._event_log.close)
-            pool = Pool(self._trainers, self.slots, elsewhere=self._elsewhere)
+            pool = Pool(self._trainers, self.slots, remote=self._remote)
             stack.callback(self._close, pool)
             self._populate(pool)
             if self._checkpoint is not None:
@@ -174,9 +175,10 @@ class VirtualRun:
     # ---- the loop
 
     def _loop(self, pool: Pool) -> None:
-        knows_room = False
+        has_checked_disk = False
         while (leader := self.service.leader) is not None and leader.outcome is None:
-            knows_room = knows_room or check_room(leader.coordinator, self._folder, self._states)
+            if not has_checked_disk:
+                has_checked_disk = check_disk_space(leader.coordinator, self._folder, self._states)
             stops = self._stop.is_set() or pool.lost is not None
             if leader.coordinator.phase == "running" and (stops or self._is_due(leader)):
                 can_continue = self._save(leader)

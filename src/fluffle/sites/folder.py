@@ -21,7 +21,6 @@ a secure channel. If the invitation has no password, the site creates its own ke
 
 from __future__ import annotations
 
-import filecmp
 import hashlib
 import json
 import os
@@ -36,6 +35,7 @@ from fluffle.base.toml_file import SLASHES, read_toml
 from fluffle.broker.topology import MAX_FEDERATIONS, Topology
 from fluffle.schemas import UserError
 from fluffle.schemas.masking import require_cryptography
+from fluffle.sites.earlier import path_in
 
 SITE = "site.toml"
 POLICY = "policy.toml"
@@ -193,8 +193,8 @@ class SiteFolder:
     def placed(self) -> SiteFolder:
         """Returns the site with full paths of its task file and its data. Raises: UserError."""
         file, _, name = self.task.rpartition(":")
-        task = f"{_place(self.folder, 'task', file)}:{name}" if file else self.task
-        data = str(_place(self.folder, "data", self.data)) if self.data else ""
+        task = f"{path_in(self.folder / SITE, 'task', file)}:{name}" if file else self.task
+        data = str(path_in(self.folder / SITE, "data", self.data)) if self.data else ""
         return replace(self, task=task, data=data)
 
     @property
@@ -252,28 +252,6 @@ class SiteFolder:
             )
         with trying_to(f"read the task {file}"):
             return hashlib.sha256(file.read_bytes()).hexdigest()
-
-
-def _place(folder: Path, key: str, text: str) -> Path:
-    """Returns the full path for a path in ``site.toml``. Relative paths begin in its folder.
-
-    In earlier releases, they began in the current folder. A path that exists only there still
-    works. Raises: UserError if the path exists in both folders, with different contents.
-    """
-    here = folder / text
-    earlier = Path(text)
-    if not earlier.exists():
-        return here
-    if here.exists() and here.samefile(folder):  # the site's own folder has its keys, not its data
-        return earlier
-    if here.exists() and not here.samefile(earlier):
-        if here.is_file() and earlier.is_file() and filecmp.cmp(here, earlier, shallow=False):
-            return here
-        raise UserError(
-            f"{folder / SITE}: {key} = {text!r} exists in two places, {here.resolve()} and "
-            f"{earlier.resolve()}. Write the whole path."
-        )
-    return earlier
 
 
 def filled(template: str, **values: str) -> str:

@@ -12,15 +12,15 @@ from fluffle.worker.data.spellings import categories_of, places_among
 
 def pooled_categories(column: PooledColumn) -> dict[str, dict[str, int | None]]:
     """Returns each category's number of examples by site. A withheld number is None."""
-    told = {site: one.encoded.categories for site, one in column.by_site.items() if one.encoded}
+    by_site = {site: one.encoded.categories for site, one in column.by_site.items() if one.encoded}
     counts: Counter[str] = Counter()
-    for own in told.values():
+    for own in by_site.values():
         counts.update(own)
     # The task's own list may have two spellings on purpose.
     is_listed = "categories" not in _to_learn(column)
     categories = tuple(counts) if is_listed else categories_of(counts)
-    found: dict[str, dict[str, int | None]] = {name: dict.fromkeys(told) for name in categories}
-    for site, own in told.items():
+    found: dict[str, dict[str, int | None]] = {name: dict.fromkeys(by_site) for name in categories}
+    for site, own in by_site.items():
         for count, place in zip(own.values(), places_among(own, categories), strict=True):
             if place is not None:
                 found[categories[place]][site] = count

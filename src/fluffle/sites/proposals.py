@@ -156,20 +156,20 @@ def without_proposal(url: str, federation: str, known: list[Poll]) -> dict[str, 
     """Returns the sites' answers about other studies, by hash and site. Raises: UserError."""
     proposed = {one for poll in known for one in (poll.study.sha256, poll.study.earlier_sha256)}
     found: dict[str, dict[str, Answer]] = {}
-    for site, told in sorted(letters_from_sites(url, federation, Standings).items()):
-        for sha256, standing in told.studies.items():
+    for site, standings in sorted(letters_from_sites(url, federation, Standings).items()):
+        for sha256, standing in standings.studies.items():
             if sha256 not in proposed:
                 answer = Answer(standing.state, printable(standing.reason, MAX_REASON))
                 found.setdefault(sha256, {})[site] = answer
     return found
 
 
-def _answer(told: Standings | None, study: Study) -> Answer:
-    if told is not None and (standing := told.studies.get(study.sha256)):
+def _answer(standings: Standings | None, study: Study) -> Answer:
+    if standings is not None and (standing := standings.studies.get(study.sha256)):
         return Answer(standing.state, printable(standing.reason, MAX_REASON))
-    if told is not None and (standing := told.studies.get(study.earlier_sha256)):
+    if standings is not None and (standing := standings.studies.get(study.earlier_sha256)):
         about = f"as {study.earlier_sha256[:SHORT]}, without the promised protection"
         return Answer(standing.state, f"{printable(standing.reason, MAX_REASON)} ({about})".strip())
-    if told is not None and told.closed:
-        return Answer("refused", f"the site {printable(told.closed, MAX_REASON)}")
+    if standings is not None and standings.closed:
+        return Answer("refused", f"the site {printable(standings.closed, MAX_REASON)}")
     return Answer(NO_ANSWER)

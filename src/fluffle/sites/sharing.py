@@ -38,12 +38,12 @@ def what_leaves(policy: SitePolicy) -> Iterator[str]:
         f"  at most {numbers.per_message} metrics at a time, with {numbers.digits} digits, up to "
         f"{numbers.largest:g}"
     )
-    if told := policy.statistics:
-        yield f"statistics: counts, means and deviations of {_names(told, 'columns')}"
-        if told.category_names:
-            columns = _names(Leaving(may_leave=told.category_names), "columns")
+    if allowed := policy.statistics:
+        yield f"statistics: counts, means and deviations of {_names(allowed, 'columns')}"
+        if allowed.category_names:
+            columns = _names(Leaving(may_leave=allowed.category_names), "columns")
             yield f"  and the frequent words of {columns}"
-        yield f"  with noise of {told.noise:g} examples; no count below {told.min_count}"
+        yield f"  with noise of {allowed.noise:g} examples; no count below {allowed.min_count}"
     else:
         yield "statistics: none"
     if policy.hours is not None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import logging
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -17,12 +16,12 @@ from typing import Any, TypeVar
 
 from fluffle.aggregator.ledger.disk import make_folder
 from fluffle.aggregator.ledger.provenance import ACCEPT, code_change
-from fluffle.aggregator.ledger.same_run import aggregation_as_begun, difference_of
+from fluffle.aggregator.ledger.same_run import difference_of
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.base.durable import replace_file
 from fluffle.base.names import short_hash
 from fluffle.config.experiment_file import full_name
-from fluffle.config.sources import ExperimentSource, Source, _plain, document_of, resolve
+from fluffle.config.sources import ExperimentSource, Source, document_of, plain_value, resolve
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import is_custom
 from fluffle.results.report.names import PLAN
@@ -30,10 +29,9 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.stored import BEGUN, began_earlier
 from fluffle.schemas.tables.data import VALIDATION
 from fluffle.sweeps.cell import Cell, Settings, label_of
+from fluffle.sweeps.earlier import earlier_defaults
 from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting, check_one_metric
 from fluffle.sweeps.standings import has_failed
-
-_log = logging.getLogger(__name__)
 
 #: The longest folder name, in characters, before a hash replaces the rest.
 _LONGEST = 120
@@ -102,7 +100,7 @@ def make_plan(
     """
     document, _ = document_of(source)
     combinations = [
-        (name, {key: _plain(value) for key, value in by_full_name(one, document).items()})
+        (name, {key: plain_value(value) for key, value in by_full_name(one, document).items()})
         for name, one in _combinations(grid, document)
     ]
     if any("experiment.seed" in settings for _, settings in combinations):
@@ -284,42 +282,15 @@ def _with_known(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPl
 
 
 def _as_begun(plan: SweepPlan, known: Sequence[Cell], folder: Path) -> SweepPlan:
-    """Returns the plan with the defaults of ``[aggregation]`` that its known runs began with. New
-    runs get them too, because a table must not average over two strategies.
-    """
-    make = plan.make
-    earlier = _with_earlier_defaults(plan, known, folder)
-    if make is None or not earlier:
-        return plan
-
-    def as_begun(cell: Cell) -> Cell:
-        experiment = cell.resolved.experiment
-        began = earlier.get(experiment.participation.mode)
-        if began is None:
-            return cell
-        table = aggregation_as_begun(experiment, began, plan.is_earlier)
-        experiment = experiment.model_copy(update={"aggregation": table})
-        return replace(cell, resolved=replace(cell.resolved, experiment=experiment))
-
-    _log.info("this sweep still uses the defaults of [aggregation] with which it began")
-    cells = tuple(map(as_begun, plan.cells))
-    return replace(plan, cells=cells, make=lambda *arguments: as_begun(make(*arguments)))
-
-
-def _with_earlier_defaults(
-    plan: SweepPlan, known: Sequence[Cell], folder: Path
-) -> dict[str, Experiment]:
-    """For each mode, returns the experiment of a known run that began with other defaults. Rounds
-    and asynchronous runs have different defaults.
-    """
-    earlier: dict[str, Experiment] = {}
+    """Returns the plan with the defaults that its known runs began with."""
     planned = {cell.folder: cell for cell in plan.cells}
-    for cell in known:
-        given = (planned.get(cell.folder) or _made_again(cell, plan, folder)).resolved.experiment
-        began = cell.resolved.experiment
-        if aggregation_as_begun(given, began, plan.is_earlier) != given.aggregation:
-            earlier.setdefault(began.participation.mode, began)
-    return earlier
+    pairs = [(cell, planned.get(cell.folder) or _made_again(cell, plan, folder)) for cell in known]
+    adjust = earlier_defaults(pairs, plan.is_earlier)
+    make = plan.make
+    if make is None or adjust is None:
+        return plan
+    cells = tuple(map(adjust, plan.cells))
+    return replace(plan, cells=cells, make=lambda *arguments: adjust(make(*arguments)))
 
 
 def _identity(settings: Settings, seed: int) -> str:
@@ -337,7 +308,7 @@ def _combinations(
         return [("", one.items()) for one in grid] or [("", ())]
     tables = {str(n): settings for n, settings in grid.items() if isinstance(settings, Mapping)}
     keys = {str(key) for settings in tables.values() for key in settings}
-    # {"quorum": {3: …, 10: …}} means the values 3 and 10, as in earlier releases.
+    # {"quorum": {3: …, 10: …}} means the values 3 and 10.
     are_values = all(_is_key(n, document) for n in tables) and not any(
         _is_key(key, document) for key in keys
     )

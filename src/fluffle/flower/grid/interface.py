@@ -28,7 +28,7 @@ _ERRORS = {
     "expired": (ErrorCode.MESSAGE_UNAVAILABLE, "the message's time to live is over"),
 }
 #: A ServerApp that has waited so often without any message on its way waits for ever.
-_MOST_WAITS = 10_000
+_MAX_WAITS = 10_000
 
 
 class Fatal(BaseException):
@@ -185,7 +185,7 @@ class FluffleGrid(Grid):  # type: ignore[misc,unused-ignore]
 
     def _count_wait(self, never: bool = False) -> None:
         self._waits += 1
-        if never or self._waits > _MOST_WAITS:
+        if never or self._waits > _MAX_WAITS:
             there = len(self.get_node_ids())
             raise Fatal(
                 UserError(

@@ -118,10 +118,10 @@ class OverBroker:
             self._forget(key)
 
     def _lead(self) -> None:
-        has_told = False
+        has_logged = False
         while not self._port.lead(timeout_s=1.0):
-            if self._port.outranked and not has_told:
-                has_told = True
+            if self._port.outranked and not has_logged:
+                has_logged = True
                 _log.info("Another aggregator leads this federation. This run waits for its end.")
 
     def _publish(self, final: bool) -> None:

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 _LINE_EVERY_S = 2.0
 #: The names of a reply's number of examples, in Flower's two interfaces.
 _EXAMPLES = ("num-examples", "num_examples")
-_MOST_EXAMPLES = 2**40
+_MAX_EXAMPLES = 2**40
 
 
 @dataclass
@@ -241,7 +241,7 @@ class Rounds:
             metrics |= record
         for name in _EXAMPLES:
             examples = metrics.pop(name, None)
-            if isinstance(examples, int | float) and 1 <= examples <= _MOST_EXAMPLES:
+            if isinstance(examples, int | float) and 1 <= examples <= _MAX_EXAMPLES:
                 update.examples = round(examples)
         update.metrics = defined(numbers(flat(metrics))) or update.metrics
 

@@ -15,6 +15,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.api import Stopped
 from fluffle.config.experiment_file import experiment_of
 from fluffle.flower.apps import naming, table_at
+from fluffle.flower.earlier import stored_configs
 from fluffle.flower.metrics import by_place, nested
 from fluffle.flower.privacy import check_client, check_strategy
 from fluffle.flower.releases import MetricRecord, RecordDict, Result
@@ -79,14 +80,12 @@ def run_replaced(request: Request, why: str, earlier: Experiment | None) -> Run:
 def _sent(
     request: Request, started: Started, first: Mapping[str, Any], earlier: Experiment | None
 ) -> Sent:
-    """A run of release 0.2.0 continues with the configurations that it has stored."""
-    stored: Any = earlier.task.parameters if earlier else None
     return Sent(
         request.app.clientapp,
         request.app.serverapp,
         request.run_config,
         [(name, dtype_name(array), [*array.shape]) for name, array in first.items()],
-        Sent.of(**stored).configs if stored else [],
+        stored_configs(earlier),
         asdict(started.format),
         request.node_configs,
     )

@@ -42,7 +42,7 @@ class _Needs:
     in_flight: int
 
 
-def check_room(coordinator: Coordinator, folder: Path, states: ClientStates) -> bool:
+def check_disk_space(coordinator: Coordinator, folder: Path, states: ClientStates) -> bool:
     """Log how much disk space the run may need, if less is free. Returns False if this is not
     known yet: only version 0 shows the size of the model, and only a training that of a state.
     """
