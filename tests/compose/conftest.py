@@ -34,7 +34,8 @@ def stack(engine: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[St
     """
     # Root tests a user whose id is not the image's.
     uid = os.getuid() or 4321
-    one = Stack(tmp_path_factory.mktemp("compose"), uid, os.getgid() or 8765)
+    place = tmp_path_factory.mktemp("compose")
+    one = Stack(place, uid, os.getgid() or 8765, ["tests/compose/compose.heights.yaml"])
     try:
         one.configure(FLUFFLE_EXPERIMENT__VERSIONS=100_000)
         one.compose("build", "worker", timeout_s=900.0)  # all services share this image
