@@ -7,7 +7,6 @@ numbers of ``train.csv``, so classes are also found by the name of a file.
 
 from __future__ import annotations
 
-import re
 import weakref
 from dataclasses import replace
 from pathlib import Path
@@ -17,13 +16,9 @@ import numpy as np
 
 from fluffle.worker.aliases import Nested
 from fluffle.worker.data.description import Description
-from fluffle.worker.data.spellings import ClassOrder, in_class_order
+from fluffle.worker.data.spellings import PART, ClassOrder, in_class_order
 from fluffle.worker.data.structure import leaves
 
-#: The part of a path that differs between a training file and its test file.
-PART = re.compile(
-    r"(?<![a-z])(?:train(?:ing)?|test(?:ing)?|val(?:id(?:ation)?)?|dev|eval|holdout)(?![a-z])", re.I
-)
 #: The classes of each training file, by its path without ``PART`` and by its target.
 _of_training: dict[tuple[str, str], tuple[str, ...]] = {}
 #: By the id of the array that owns the memory, for as long as this array exists.

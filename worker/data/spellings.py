@@ -10,6 +10,10 @@ from typing import Literal
 #: The order of classes whose names are numbers: 1, 2, 10 by value, and 1, 10, 2 as text.
 ClassOrder = Literal["value", "text"]
 
+#: The part of a path that differs between a training file and its test file.
+PART = re.compile(
+    r"(?<![a-z])(?:train(?:ing)?|test(?:ing)?|val(?:id(?:ation)?)?|dev|eval|holdout)(?![a-z])", re.I
+)
 _NUMBER = re.compile(r"[-+]?[0-9]+([.][0-9]+)?")
 #: The largest number of characters in a number.
 _LONGEST = 100

@@ -66,8 +66,9 @@ _UNKNOWN = {
     "sconosciuto",
     "onbekend",
 }
-#: Words that mean yes, and words that mean no.
-_TRUTHS = (
+#: A column with only these words is read as numbers.
+TRUTH_VALUES = {"true": 1, "false": 0, "1": 1, "0": 0}
+_YES_AND_NO = (
     {"y", "yes", "t", "true", "j", "ja", "oui", "si", "sí", "sì", "да"},
     {"n", "no", "f", "false", "nein", "non", "nee", "нет"},
 )
@@ -171,8 +172,17 @@ def seen(text: str) -> str:
 
 
 def category(cell: str) -> str:
-    """Returns a cell as the name of a category. pandas writes 1 as 1.0 if a column has gaps."""
+    """Returns a cell as the name of a category. pandas writes 1 as 1.0 if a column has gaps.
+
+    Runs store this name, so 01 stays, and so does 1.000, which may be a thousand. To compare such
+    names, ``spellings.alike`` leaves out more.
+    """
     return re.sub(r"^(-?\d+)[.,]00?$", r"\1", seen(cell.rstrip("\0")))
+
+
+def are_truths(words: Iterable[str]) -> bool:
+    """Returns whether each word is true, false, 1 or 0."""
+    return all(word.lower() in TRUTH_VALUES for word in words)
 
 
 def is_missing(cell: str) -> bool:
@@ -216,7 +226,7 @@ def two_spellings(words: Iterable[str]) -> tuple[str, str] | None:
     spelling: dict[int, str] = {}
     twice = None
     for word in words:
-        meaning = next((i for i, those in enumerate(_TRUTHS) if word.casefold() in those), None)
+        meaning = next((i for i, those in enumerate(_YES_AND_NO) if word.casefold() in those), None)
         if meaning is None:
             return None
         other = spelling.setdefault(meaning, word)

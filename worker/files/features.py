@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,11 +11,8 @@ from fluffle.schemas import UserError
 from fluffle.schemas.encoding import MAX_CATEGORIES, ColumnEncoding
 from fluffle.worker.data.context import check_may_learn
 from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
-from fluffle.worker.files import cells
-from fluffle.worker.files.understood import several, some
-
-if TYPE_CHECKING:
-    from fluffle.worker.files.columns import FileTable
+from fluffle.worker.files.columns import Column
+from fluffle.worker.files.file_table import FileTable
 
 #: So many different cells are too many categories, even if some differ only in blanks.
 _MAX_CELLS = 10 * MAX_CATEGORIES
@@ -37,10 +33,11 @@ class Features:
         units = {}
         for feature, rule in enumerate(self.rules):
             name = rule.column.name
+            whole = Column.named(table, name)
             # Counted first, because looking at each word of a free text would take long.
-            if rule.column.categories is not None and table[name].variety() > _MAX_CELLS:
+            if rule.column.categories is not None and whole.variety() > _MAX_CELLS:
                 raise self._too_many(feature, table.source)
-            has_value, column = table[name].present(rule)
+            has_value, column = whole.present(rule)
             if not has_value.any():
                 continue
             if rule.column.categories is None:
@@ -87,39 +84,3 @@ def _with_unit(rule: Rule, units: Mapping[str, str], source: object) -> Rule:
             f"{column.unit}. Use the same unit."
         )
     return rule._replace(column=column.model_copy(update={"unit": unit}))
-
-
-def facts_about(encoded: Encoded) -> Iterator[str]:
-    """Yields the parts of ``ClientData.understood`` that describe the encoding."""
-    columns = encoded.encoding.columns
-    listed = [f"{one.name} ({some(one.categories, 5)})" for one in columns if one.categories]
-    if listed:
-        yield f"categories of {some(listed)}"
-    gaps = np.isnan(encoded.table.values).sum(axis=0).tolist()
-    empty = [f"{count:,} of {one.name}" for one, count in zip(columns, gaps, strict=True) if count]
-    if empty:
-        yield f"empty cells: {some(empty)}"
-    if scaled := sum(one.standardize is not None for one in columns):
-        yield f"{several(scaled, 'column')} standardised"
-    yield several(len(encoded.encoding.inputs), "input")
-
-
-def doubts_about_words(encoded: Encoded) -> Iterator[str]:
-    """Yields warnings about categories that may be meant in another way."""
-    table = encoded.table
-    yield from table.unknown(encoded.encoding)
-    yield from table.respelled(encoded.encoding)
-    for rule, column in zip(table.rules, encoded.encoding.columns, strict=True):
-        if "categories" not in rule.to_learn:
-            continue
-        words = [word for word in column.categories or () if word != column.fill]
-        if gaps := [word for word in words if cells.may_be_missing(word)]:
-            yield (
-                f"{column.name}: {gaps[0]} is read as a category. If it means a missing value, add "
-                f"missing={gaps!r}"
-            )
-        if both := cells.two_spellings(words):
-            yield (
-                f"{column.name}: {both[0]!r} and {both[1]!r} are each read as a category. If they "
-                "mean the same, use one spelling"
-            )

@@ -21,9 +21,10 @@ from fluffle.schemas.mapping import ColumnMapping, TableMapping
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn
 from fluffle.worker.data.raw_table import RawTable, Rule
 from fluffle.worker.data.spellings import alike, places_among
-from fluffle.worker.files.columns import Column, FileTable
+from fluffle.worker.files.columns import Column
+from fluffle.worker.files.file_table import FileTable
 from fluffle.worker.files.formats import Format, opened, sheet_in
-from fluffle.worker.files.parquet import read_sheet
+from fluffle.worker.files.parquet import is_parquet, read_sheet
 from fluffle.worker.files.sheets import only_features, same_name
 from fluffle.worker.files.understood import several, some
 
@@ -150,7 +151,7 @@ def _table_in(file: Path, names: list[str], mapping: TableMapping) -> FileTable:
     if file.exists() and not file.is_file():
         raise UserError(f"{file} is no file. The study needs one table: name its file as the data.")
     form = Format(mapping.delimiter, mapping.encoding, mapping.sheet, None)
-    if file.suffix.lower() not in (".parquet", ".pq"):
+    if not is_parquet(file):
         sheet = opened(file, partial(sheet_in, wanted=names, form=form, is_alone=True))
     elif any(form):
         raise UserError(f"The mapping's delimiter, encoding and sheet do not apply to {file}.")
@@ -184,7 +185,7 @@ def _column_fit(
             f"The table has {some(table.sheet.names, 20)}."
         )
     if column.role == "group":
-        groups = table[name].identifiers("group")
+        groups = Column.named(table, name).identifiers("group")
         return ColumnFit(column, f"{name}: {len(np.unique(groups)):,} different", groups)
     values = _values(table, column, entry)
     text = f"{name}: {_summary(column, values)}"
@@ -197,7 +198,8 @@ def _column_fit(
 def _values(table: FileTable, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[np.float32]:
     values = np.full(len(table.rows), np.nan, np.float32)
     if not entry.absent:
-        has_value, cells = table[entry.name or column.name].present(_rule(column, entry))
+        whole = Column.named(table, entry.name or column.name)
+        has_value, cells = whole.present(_rule(column, entry))
         if has_value.any():
             values[has_value] = (_numbers if column.range else _places)(cells, column, entry)
     return values

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import in_order
-from fluffle.worker.data.earlier import PART
+from fluffle.worker.data.spellings import PART
 from fluffle.worker.files.understood import some
 
 #: Folders that operating systems create beside the user's own folders.

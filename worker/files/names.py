@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.data.earlier import PART
-from fluffle.worker.data.spellings import alike
+from fluffle.worker.data.spellings import PART, alike
 from fluffle.worker.files import cells
 from fluffle.worker.files.understood import several
 
 
-def without_point_zero(names: NDArray[np.str_]) -> NDArray[np.str_]:
-    """If the names include both 7 and 7.0, as pandas may write them, returns them with only 7."""
+def without_point_zero(names: NDArray[np.str_], known: Set[str] | None = None) -> NDArray[np.str_]:
+    """Returns the names with 7 for pandas' 7.0, if only 7 is known. Unlike categories, classes and
+    clients otherwise keep their spelling.
+
+    known: by default, the whole numbers among the names.
+    """
     distinct, rows = np.unique(names, return_inverse=True)
     words: list[str] = distinct.tolist()
-    present = set(words)
+    if known is None:
+        known = {*filter(str.isdecimal, words)}
     for place, word in enumerate(words):
-        whole = re.sub(r"^(\d+)\.0+$", r"\1", word)
-        if whole in present:
+        whole = re.sub(r"\.0+$", "", word)
+        if whole in known and word not in known:
             words[place] = whole
     return np.array(words, np.str_)[rows]
 

@@ -19,15 +19,16 @@ from fluffle.worker.data.comparison import compare
 from fluffle.worker.data.description import Description
 from fluffle.worker.data.raw_table import Encoded, Rule
 from fluffle.worker.data.summaries import summarised
-from fluffle.worker.files.columns import FileTable
-from fluffle.worker.files.features import Features, doubts_about_words
+from fluffle.worker.files.features import Features
+from fluffle.worker.files.file_table import FileTable
 from fluffle.worker.files.fit import is_outside, mapped_inputs
 from fluffle.worker.files.formats import Format, opened, sheet_in
 from fluffle.worker.files.frame_sheet import SOURCE, frame_sheet
 from fluffle.worker.files.mapping_file import read_mapping
-from fluffle.worker.files.parquet import read_sheet
+from fluffle.worker.files.parquet import is_parquet, read_sheet
 from fluffle.worker.files.rows import rows_of_empty_cells
 from fluffle.worker.files.sheets import ColumnRequest, only_features
+from fluffle.worker.files.table_report import doubts_about_words
 from fluffle.worker.files.understood import line, several, shortened
 
 _PLAIN = Format(None, None, None, None)
@@ -56,7 +57,7 @@ def inputs_of(
     decimal = decimal or (site.decimal if site else None)
     wanted = only_features(site.own_names(like.features) if site else like.features, decimal)
     usual = like.format or TableFormat()
-    if isinstance(table, str | Path) and Path(table).suffix.lower() not in (".parquet", ".pq"):
+    if isinstance(table, str | Path) and not is_parquet(Path(table)):
         if site and not any(form):
             form = Format(site.delimiter, site.encoding, site.sheet, None)
         found = _of_text_or_workbook(Path(table), wanted, form, usual)

@@ -15,6 +15,11 @@ from fluffle.worker.files.sheets import NoRows, Sheet
 _UUID = pa.binary(16)
 
 
+def is_parquet(file: Path) -> bool:
+    """Returns whether the name says so."""
+    return file.suffix.lower() in (".parquet", ".pq")
+
+
 def read_sheet(file: Path) -> Sheet:
     """Returns the table in a Parquet file. Raises: OSError, ArrowException."""
     return typed_sheet(parquet.ParquetFile(file).read(), str(file))

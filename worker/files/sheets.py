@@ -75,15 +75,15 @@ class ColumnRequest:
     """The arguments of ``read_csv`` that say which cells to read, and how."""
 
     target: str | Sequence[str]
-    client: str | None
     features: Sequence[str] | None
-    classes: Sequence[str] | None
     decimal: str | None
-    target_kind: TargetKind | None
-    class_order: ClassOrder
-    drop_rows_with: Dropped
-    keep_index: bool
-    keep_totals: bool
+    client: str | None = None
+    classes: Sequence[str] | None = None
+    target_kind: TargetKind | None = None
+    class_order: ClassOrder = "value"
+    drop_rows_with: Dropped = ()
+    keep_index: bool = False
+    keep_totals: bool = False
     group: str | None = None
     time: str | None = None
     #: Whether the features follow the encoding of other data.
@@ -196,16 +196,5 @@ def header(records: Iterable[Sequence[str]], wanted: Sequence[str]) -> Header:
 def only_features(features: Sequence[str], decimal: str | None) -> ColumnRequest:
     """Returns the request for a table without a target."""
     return ColumnRequest(
-        target=(),
-        client=None,
-        features=features,
-        classes=None,
-        decimal=decimal,
-        target_kind=None,
-        class_order="value",
-        drop_rows_with=(),
-        keep_index=False,
-        keep_totals=False,
-        is_like=True,
-        only_inputs=True,
+        target=(), features=features, decimal=decimal, is_like=True, only_inputs=True
     )

@@ -8,7 +8,7 @@ import io
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import pyarrow as pa
 from pyarrow import compute
@@ -17,6 +17,7 @@ from pyarrow import csv as arrow
 from fluffle.schemas import UserError
 from fluffle.worker.aliases import ArrowColumn
 from fluffle.worker.files import cells
+from fluffle.worker.files.records import Record, records_in
 from fluffle.worker.files.sheets import (
     DELIMITERS,
     ENCODE,
@@ -38,14 +39,6 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-
-
-class _Record(NamedTuple):
-    """A row of cells, with the line and the byte at which it begins."""
-
-    line: int
-    start: int
-    cells: list[str]
 
 
 def read_text(
@@ -77,9 +70,26 @@ def read_text(
     if text.endswith((b"\n\n", b"\r\n\r\n", b"\r\r")):  # a note may stand before the empty lines
         text = text.rstrip(b"\r\n")
     text, said = without_sep_line(text)
-    # Use the delimiter that the user names, or else the delimiter that the file names. If no
-    # delimiter is named, use the delimiter with which the wanted columns are found.
-    named = delimiter or said
+    mark, found = _delimiter_and_header(source, text, wanted, delimiter or said, given)
+    if not found.fits:
+        if given is not None:
+            raise wrong_names(source, given, len(found.names))
+        if encoding_error:
+            raise encoding_error
+        _check_header(source, text, wanted, found.names, delimiter)
+    # Parsers do not recognise a quote after a blank, as in 1, "a, b".
+    if mark.encode() + b' "' in text[: 1 << 20]:
+        text = _without_spaces(text, mark)
+    table = _table(source, text, found.place, mark, given)
+    table.is_code_page = encoding_error is not None
+    table.may_lack_header = given is None
+    return table
+
+
+def _delimiter_and_header(
+    source: str, text: bytes, wanted: Sequence[str], named: str | None, given: list[str] | None
+) -> tuple[str, Header]:
+    """Unless the user or the file has named a delimiter, it is the one that gives the columns."""
     candidates = [named] if named else [*DELIMITERS]
     if source.lower().endswith(".tsv"):  # a folder may also have .csv files
         candidates.append("\t")
@@ -91,19 +101,7 @@ def read_text(
             break
     # If no header fits, the header with the most columns is meant.
     mark = max(headers, key=lambda mark: (headers[mark].fits, len(headers[mark].names)))
-    if not headers[mark].fits:
-        if given is not None:
-            raise wrong_names(source, given, len(headers[mark].names))
-        if encoding_error:
-            raise encoding_error
-        _check_header(source, text, wanted, headers[mark].names, delimiter)
-    # Parsers do not recognise a quote after a blank, as in 1, "a, b".
-    if mark.encode() + b' "' in text[: 1 << 20]:
-        text = _without_spaces(text, mark)
-    table = _table(source, text, headers[mark].place, mark, given)
-    table.is_code_page = encoding_error is not None
-    table.may_lack_header = given is None
-    return table
+    return mark, headers[mark]
 
 
 def _first_row(records: Iterator[list[str]], given: Sequence[str]) -> Header:
@@ -180,38 +178,8 @@ def _around(data: bytes, start: int) -> str:
     return repr(before[left:] + after[:right])
 
 
-def _records(
-    text: bytes, delimiter: str, spaced: bool = False, strict: bool = False
-) -> Iterator[_Record]:
-    """Yields the records as Python's csv module reads them. Empty lines have no cells."""
-    line = start = 0
-
-    def lines() -> Iterator[str]:
-        nonlocal line, start
-        for content in io.TextIOWrapper(io.BytesIO(text), "utf-8", newline=""):
-            line += 1
-            start += len(content.encode())
-            yield content
-
-    # A cell may be as long as the file. The csv module's own limit is 128 kB.
-    csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
-    reader = csv.reader(lines(), delimiter=delimiter, skipinitialspace=spaced, strict=strict)
-    while True:
-        first_line = line + 1
-        first_byte = start
-        try:
-            record = next(reader)
-        except StopIteration:
-            return
-        except csv.Error as error:
-            raise csv.Error(
-                f"line {first_line}: {error}. Check for a quote that is not closed."
-            ) from None
-        yield _Record(first_line, first_byte, record)
-
-
 def _cells(text: bytes, delimiter: str) -> Iterator[list[str]]:
-    return (record.cells for record in _records(text, delimiter))
+    return (record.cells for record in records_in(text, delimiter))
 
 
 def _without_spaces(text: bytes, delimiter: str) -> bytes:
@@ -219,7 +187,7 @@ def _without_spaces(text: bytes, delimiter: str) -> bytes:
     written = io.StringIO(newline="")
     writer = csv.writer(written, delimiter=delimiter, lineterminator="\n")
     last = 1
-    for record in _records(text, delimiter, spaced=True, strict=True):
+    for record in records_in(text, delimiter, spaced=True, strict=True):
         written.write("\n" * (record.line - last))
         writer.writerow(record.cells)
         last = record.line + 1 + sum(cell.count("\n") for cell in record.cells)
@@ -228,24 +196,7 @@ def _without_spaces(text: bytes, delimiter: str) -> bytes:
 
 def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str] | None) -> Sheet:
     """Returns the table whose header is the record at this place, or has the given names."""
-    records = _records(text, delimiter)
-    above = sum(any(record.cells) for record in itertools.islice(records, max(place, 0)))
-    head = next(records) if given is None else _Record(0, 0, given)
-    following = next(records, None)
-    first = following
-    while first is not None and not first.cells:
-        first = next(records, None)
-    names = [name.strip() for name in head.cells]
-    if following is None or first is None:
-        raise NoRows(f"{source} has no rows below its header in line {head.line}")
-    if len(first.cells) == len(names) + 1 and not first.cells[-1].strip():
-        names.append("")  # each row ends with a delimiter
-    elif len(first.cells) == len(names) - 1 and not names[-1]:
-        names.pop()  # only the header ends with a delimiter
-    elif given is None and _has_row_names(
-        len(names), [first, next(records, first)], text, delimiter
-    ):
-        names.insert(0, "")
+    names, above, start = _head(source, text, place, delimiter, given)
     odd: list[tuple[int, str]] = []
 
     def set_aside(row: Any) -> str:
@@ -254,7 +205,7 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
 
     columns = [f"{index}" for index in range(len(names))]
     table = arrow.read_csv(
-        pa.BufferReader(pa.py_buffer(text).slice(following.start)),
+        pa.BufferReader(pa.py_buffer(text).slice(start)),
         # With several threads, pyarrow does not report the number of a wrong row.
         arrow.ReadOptions(
             use_threads=False, block_size=min(_BLOCK, len(text) + 1), column_names=columns
@@ -270,7 +221,7 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
 
     def line(record: int) -> int:
         """Returns the line of a record. Record 0 is the first one below the header."""
-        below = _records(text, delimiter)
+        below = records_in(text, delimiter)
         return next(itertools.islice(below, place + 1 + record, None)).line
 
     def where(row: int) -> str:
@@ -280,16 +231,16 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
         return f"line {line(row)}"
 
     def blank_lines() -> list[int]:
-        below = itertools.islice(_records(text, delimiter), place + 1, None)
+        below = itertools.islice(records_in(text, delimiter), place + 1, None)
         aside = {number for number, _ in odd}
         rows = (record for number, record in enumerate(below, 1) if number not in aside)
         return [row for row, record in enumerate(rows) if not record.cells]
 
-    lines = max(text.count(end, following.start) for end in (b"\n", b"\r"))
+    lines = max(text.count(end, start) for end in (b"\n", b"\r"))
     if b'"' in text and lines > len(table) + len(odd):
         # The file has more lines than rows. Either some cells have several lines on purpose, or a
         # quote is not closed. If a quote is not closed, the strict reader raises an error.
-        for _ in _records(text, delimiter, strict=True):
+        for _ in records_in(text, delimiter, strict=True):
             pass
     left_out = _odd(source, odd, len(table), len(names), delimiter, line)
     left_out["line above the header"] = above
@@ -299,7 +250,34 @@ def _table(source: str, text: bytes, place: int, delimiter: str, given: list[str
     return Sheet(names, texts, where, left_out, mark, blank_lines=blank_lines)
 
 
-def _has_row_names(width: int, rows: Sequence[_Record], text: bytes, delimiter: str) -> bool:
+def _head(
+    source: str, text: bytes, place: int, delimiter: str, given: list[str] | None
+) -> tuple[list[str], int, int]:
+    """Returns a name for each cell of a row, the number of filled lines above the header, and the
+    byte at which the rows begin. Raises: NoRows.
+    """
+    records = records_in(text, delimiter)
+    above = sum(any(record.cells) for record in itertools.islice(records, max(place, 0)))
+    head = next(records) if given is None else Record(0, 0, given)
+    following = next(records, None)
+    first = following
+    while first is not None and not first.cells:
+        first = next(records, None)
+    names = [name.strip() for name in head.cells]
+    if following is None or first is None:
+        raise NoRows(f"{source} has no rows below its header in line {head.line}")
+    if len(first.cells) == len(names) + 1 and not first.cells[-1].strip():
+        names.append("")  # each row ends with a delimiter
+    elif len(first.cells) == len(names) - 1 and not names[-1]:
+        names.pop()  # only the header ends with a delimiter
+    elif given is None and _has_row_names(
+        len(names), [first, next(records, first)], text, delimiter
+    ):
+        names.insert(0, "")
+    return names, above, following.start
+
+
+def _has_row_names(width: int, rows: Sequence[Record], text: bytes, delimiter: str) -> bool:
     """Returns whether the rows begin with names for which the header has no column. R writes such
     files.
 

@@ -42,11 +42,11 @@ def several(count: int, singular: str, plural: str = "") -> str:
     return f"{count:,} {word}"
 
 
-def some(names: Sequence[str], most: int = 8) -> str:
-    """Returns at most ``most`` names with commas between them, and the number of the others."""
-    if len(names) <= most:
+def some(names: Sequence[str], limit: int = 8) -> str:
+    """Returns at most ``limit`` names with commas between them, and the number of the others."""
+    if len(names) <= limit:
         return ", ".join(names)
-    return f"{', '.join(names[: most - 1])} and {len(names) - most + 1:,} others"
+    return f"{', '.join(names[: limit - 1])} and {len(names) - limit + 1:,} others"
 
 
 def numbers_of(classes: Sequence[str], what: str = "") -> str:

@@ -13,6 +13,7 @@ from typing import Any
 
 from fluffle.base.errors import describe, needs
 from fluffle.schemas import UserError
+from fluffle.worker.files.records import records_in
 from fluffle.worker.files.sheets import DELIMITERS, without_sep_line
 
 SUFFIXES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet")
@@ -164,18 +165,17 @@ def _parsed(file: Path, text: str, first_line: int) -> Any:
 
 
 def _of_csv(file: Path, text: str) -> Iterator[Placed]:
-    rest, named = without_sep_line(text.encode())
-    text = rest.decode()
-    header = next((line for line in io.StringIO(text, newline=None) if line.strip()), "")
+    """Unlike ``read_csv``, allows one column, and takes no line for a comment or a note."""
+    content, named = without_sep_line(text.encode())
+    lines = io.StringIO(content.decode(), newline=None)
+    header = next(filter(str.strip, lines), "")
     delimiter = named or max(DELIMITERS, key=header.count)
-    records = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True)
     names: list[str] = []
-    limit = csv.field_size_limit(max(len(text), 1))
     try:
-        for record in records:
+        for line, _, record in records_in(content, delimiter, strict=True):
             if not any(cell.strip() for cell in record):
                 continue
-            place = f"line {records.line_num}"
+            place = f"line {line}"
             if not names:
                 names = _names_in(file, record)
             elif len(record) != len(names):
@@ -187,9 +187,7 @@ def _of_csv(file: Path, text: str) -> Iterator[Placed]:
             else:
                 yield place, {name: cell for name, cell in zip(names, record, strict=True) if name}
     except csv.Error as error:
-        raise UserError(f"{file.name}, line {records.line_num}: {error}") from None
-    finally:
-        csv.field_size_limit(limit)
+        raise UserError(f"{file.name}, {error}") from None
 
 
 def _names_in(file: Path, header: list[str]) -> list[str]:
