@@ -8,7 +8,6 @@ not exist then are left out.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING
 
 from fluffle.plugins.registry import PARTITION, UPDATE_STEP
 from fluffle.schemas.consistency.algorithms import check_algorithm, check_fedrep, refuse_unknown
@@ -17,17 +16,15 @@ from fluffle.schemas.consistency.privacy import check_privacy
 from fluffle.schemas.consistency.secure import check_secure
 from fluffle.schemas.consistency.sites import check_sites
 from fluffle.schemas.consistency.submodels import check_lora_ranks
+from fluffle.schemas.settings import Settings
 from fluffle.schemas.table import NoEffect, Table, check_idle_keys
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.steps import MAX_STEPS
 from fluffle.schemas.tables.training import ENGINES_WITH_LANES
 
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
 
-
-def check_consistent(experiment: Experiment, *, stored: bool) -> None:
+def check_consistent(experiment: Settings, *, stored: bool) -> None:
     """Check that the tables fit together. The check with the clearest message comes first."""
     if not stored:
         _check_sizes(experiment)
@@ -69,7 +66,7 @@ def check_consistent(experiment: Experiment, *, stored: bool) -> None:
     _check_stragglers(experiment)
 
 
-def _check_sizes(experiment: Experiment) -> None:
+def _check_sizes(experiment: Settings) -> None:
     """Check that whole numbers fit into the 64 bits of ledgers, messages and arrays."""
     for where, number in _whole_numbers("", experiment):
         if abs(number) >= 2**63:
@@ -88,7 +85,7 @@ def _whole_numbers(where: str, value: object) -> Iterator[tuple[str, int]]:
             yield from _whole_numbers(where, one)
 
 
-def _check_names(experiment: Experiment) -> None:
+def _check_names(experiment: Settings) -> None:
     for name, table in experiment.tables():
         check_idle_keys(name, table)
     PARTITION.check_name("partition.kind", experiment.partition.kind)
@@ -97,7 +94,7 @@ def _check_names(experiment: Experiment) -> None:
         UPDATE_STEP.check_name("update.kind", step.kind)
 
 
-def _check_residents(experiment: Experiment) -> None:
+def _check_residents(experiment: Settings) -> None:
     residents = experiment.residents
     clients = experiment.task.clients
     if experiment.partition.noise and residents:
@@ -133,7 +130,7 @@ def _check_residents(experiment: Experiment) -> None:
         check_sites(experiment)
 
 
-def _check_personal(experiment: Experiment) -> None:
+def _check_personal(experiment: Settings) -> None:
     algorithm = experiment.training.algorithm or experiment.aggregation.strategy
     if algorithm in ("scaffold", "feddyn", "moon", "ditto"):
         raise ValueError(
@@ -142,7 +139,7 @@ def _check_personal(experiment: Experiment) -> None:
         )
 
 
-def _check_quorum(experiment: Experiment, stored: bool) -> None:
+def _check_quorum(experiment: Settings, stored: bool) -> None:
     aggregation = experiment.aggregation
     quorum = experiment.quorum
     residents = experiment.residents
@@ -170,7 +167,7 @@ def _check_quorum(experiment: Experiment, stored: bool) -> None:
         )
 
 
-def _check_training(experiment: Experiment, stored: bool) -> None:
+def _check_training(experiment: Settings, stored: bool) -> None:
     training = experiment.training
     strategy = experiment.aggregation.strategy
     check_algorithm(experiment)
@@ -191,7 +188,7 @@ def _check_training(experiment: Experiment, stored: bool) -> None:
         raise NoEffect("training.proximal_mu", f"with training.algorithm = {training.algorithm!r}")
 
 
-def _check_steps(experiment: Experiment) -> None:
+def _check_steps(experiment: Settings) -> None:
     training = experiment.training
     if training.steps is None:
         return
@@ -210,7 +207,7 @@ def _check_steps(experiment: Experiment) -> None:
             )
 
 
-def _check_stragglers(experiment: Experiment) -> None:
+def _check_stragglers(experiment: Settings) -> None:
     devices = experiment.devices
     epochs = experiment.training.epochs
     low, high = (devices and devices.straggler_epochs) or (1, epochs)
@@ -221,7 +218,7 @@ def _check_stragglers(experiment: Experiment) -> None:
         )
 
 
-def _check_deterministic(experiment: Experiment) -> None:
+def _check_deterministic(experiment: Settings) -> None:
     if not experiment.aggregation.deterministic:
         return
     whole = experiment.quorum == experiment.in_flight
@@ -234,7 +231,7 @@ def _check_deterministic(experiment: Experiment) -> None:
         raise ValueError("aggregation.deterministic needs aggregation.on_deadline = 'extend'")
 
 
-def _check_secrets(experiment: Experiment, stored: bool) -> None:
+def _check_secrets(experiment: Settings, stored: bool) -> None:
     if experiment.privacy is not None and not experiment.aggregation.private:
         able = [name for name, table in strategies().items() if table.private]
         raise ValueError(

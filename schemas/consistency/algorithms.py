@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from pydantic import ValidationError
 
 from fluffle.plugins.registry import ALGORITHM, TASK
 from fluffle.plugins.user_code import is_custom
+from fluffle.schemas.settings import Settings
 from fluffle.schemas.table import NoEffect
 from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tables.algorithms import ALGORITHMS, OF_STRATEGY, FedRepParameters
 
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
 
-
-def check_algorithm(experiment: Experiment) -> None:
+def check_algorithm(experiment: Settings) -> None:
     """Check that ``training.algorithm`` fits the rest of the experiment. Raises: ValueError if the
     algorithm does not fit; NoEffect for a key that has no effect.
     """
@@ -54,7 +50,7 @@ def check_algorithm(experiment: Experiment) -> None:
         raise ValueError(f"{where}: {first['msg']} (the parameters of {name}: {known})") from None
 
 
-def check_fedrep(experiment: Experiment) -> None:
+def check_fedrep(experiment: Settings) -> None:
     """Checks that each training has epochs for both of FedRep's phases. Raises: ValueError."""
     training = experiment.training
     devices = experiment.devices

@@ -3,27 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import ValidationError
 
 from fluffle.plugins.registry import SELECTION, TRIGGER, Registry
-
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
+from fluffle.schemas.settings import Settings
 
 #: The default selection and trigger, which fit every experiment.
 UNIFORM = "uniform"
 UPDATES = "updates"
 
 
-def check_names(experiment: Experiment) -> None:
+def check_names(experiment: Settings) -> None:
     """Raises: ValueError if the experiment names a selection or trigger that does not exist."""
     for registry, key, name, _ in _chosen(experiment):
         registry.check_name(key, name)
 
 
-def check_decisions(experiment: Experiment) -> None:
+def check_decisions(experiment: Settings) -> None:
     """Raises: ValueError if the selection or the trigger does not fit the experiment."""
     for registry, key, name, parameters in _chosen(experiment):
         made = own_one(registry, key, name, parameters)
@@ -36,7 +34,7 @@ def check_decisions(experiment: Experiment) -> None:
 _Parameters = Mapping[str, Any] | None
 
 
-def _chosen(experiment: Experiment) -> Iterator[tuple[Registry, str, str, _Parameters]]:
+def _chosen(experiment: Settings) -> Iterator[tuple[Registry, str, str, _Parameters]]:
     """Yields the registry, key, name and parameters of the selection and of the trigger. Leaves out
     a default selection or trigger.
     """
@@ -68,7 +66,7 @@ def own_one(registry: Registry, key: str, name: str, parameters: _Parameters) ->
         raise ValueError(f"{key}: {said}") from None
 
 
-def _check_trigger(experiment: Experiment) -> None:
+def _check_trigger(experiment: Settings) -> None:
     table = experiment.aggregation
     if experiment.participation.mode == "cohort":
         raise ValueError(

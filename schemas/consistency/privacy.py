@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from fluffle.plugins.registry import MECHANISM
+from fluffle.schemas.settings import Settings
 from fluffle.schemas.tables.participation import separation_of
-
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
 
 #: Selections that depend on the clients' data, for example on their losses.
 BY_DATA = ("power-of-choice", "oort")
 
 
-def check_privacy(experiment: Experiment, stored: bool) -> None:
+def check_privacy(experiment: Settings, stored: bool) -> None:
     """Raises: ValueError if ``[privacy]`` does not fit the rest of the experiment."""
     table = experiment.privacy
     if table is None:
@@ -36,7 +32,7 @@ def check_privacy(experiment: Experiment, stored: bool) -> None:
         _check_sampling(experiment)
 
 
-def _check_sampling(experiment: Experiment) -> None:
+def _check_sampling(experiment: Settings) -> None:
     participation = experiment.participation
     aggregation = experiment.aggregation
     wrong = {

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from fluffle.schemas.settings import Settings
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.secure import ADDITIVE, COARSEST, run_scale
 
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
 
-
-def check_secure(experiment: Experiment) -> None:
+def check_secure(experiment: Settings) -> None:
     """Raises: ValueError if ``[secure_aggregation]`` does not fit the rest of the experiment."""
     table = experiment.secure_aggregation
     if table is None:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from fluffle.schemas.consistency.decisions import UNIFORM
+from fluffle.schemas.settings import Settings
 from fluffle.schemas.table import NoEffect
 
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
 
-
-def check_sites(experiment: Experiment) -> None:
+def check_sites(experiment: Settings) -> None:
     """Raises: ValueError if the experiment's sites could not do what it asks."""
     strategy = experiment.aggregation.strategy
     if strategy in ("scaffold", "feddyn") and experiment.training.algorithm:

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from fluffle.schemas.settings import Settings
+from fluffle.schemas.tables.aggregation import ROBUST
 from fluffle.schemas.tables.algorithms import OF_STRATEGY
 
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
 
-ROBUST = ("median", "trimmed-mean", "krum", "multi-krum")
-
-
-def against_submodels(experiment: Experiment) -> str | None:
+def against_submodels(experiment: Settings) -> str | None:
     """Returns the first setting that needs whole models, with the reason; None if there is none."""
     strategy = experiment.aggregation.strategy
     conflicts = {
@@ -27,7 +22,7 @@ def against_submodels(experiment: Experiment) -> str | None:
     return next((setting for setting, is_set in conflicts.items() if is_set), None)
 
 
-def check_lora_ranks(experiment: Experiment) -> None:
+def check_lora_ranks(experiment: Settings) -> None:
     """Raises: ValueError if ``participation.lora_ranks`` does not fit the experiment."""
     ranks = experiment.participation.lora_ranks
     if ranks is None:

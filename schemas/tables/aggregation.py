@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo
 
@@ -23,13 +23,11 @@ from fluffle.schemas.table import (
     Table,
 )
 
-if TYPE_CHECKING:
-    from fluffle.schemas.experiment import Experiment
-
 #: The strategy of an experiment that names none, unless ``default_strategy`` says otherwise.
 DEFAULT = "balanced"
 #: The default of ``deadline_s``.
 DEADLINE_S = 10.0
+ROBUST = ("median", "trimmed-mean", "krum", "multi-krum")
 
 
 def _is_raised(before: int | None, now: int | None) -> bool:
@@ -101,7 +99,7 @@ class AggregationTable(Table):
     #: Each update takes as much disk space as the model.
     keep_updates: bool = False
 
-    def check(self, experiment: Experiment) -> None:
+    def check(self, experiment: Any) -> None:
         """Raises: ValueError if the strategy does not fit the rest of the experiment."""
 
     def default_quorum(self, clients: int) -> int:

@@ -11,27 +11,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fluffle.schemas.tensors import Spec, Tensors, spec
 from fluffle.schemas.transforms.base import Draws, Transform
 from fluffle.schemas.transforms.custom import Custom
 from fluffle.schemas.transforms.sparse import Sparsify
 
-if TYPE_CHECKING:
-    from fluffle.schemas.tables.steps import UpdateStep
-
 __all__ = ["Draws", "apply", "check", "restore", "sent_spec"]
 
 
-def check(steps: Sequence[UpdateStep], code: Path | None = None) -> None:
+def check(steps: Sequence[Transform | Custom], code: Path | None = None) -> None:
     """Raises: UserError if an ``[[update]]`` step of the user cannot be loaded on this machine."""
     for step in steps:
         _transform(step, code)
 
 
 def apply(
-    steps: Sequence[UpdateStep],
+    steps: Sequence[Transform | Custom],
     tensors: Tensors,
     draws: Draws,
     memory: Tensors,
@@ -52,7 +48,7 @@ def apply(
 
 
 def restore(
-    steps: Sequence[UpdateStep], tensors: Tensors, model: Spec, code: Path | None = None
+    steps: Sequence[Transform | Custom], tensors: Tensors, model: Spec, code: Path | None = None
 ) -> Tensors:
     """Reverse the ``[[update]]`` steps. Returns a delta with the model's names and shapes.
     Raises: ValueError if the received tensors do not fit.
@@ -66,12 +62,12 @@ def restore(
     return tensors
 
 
-def sent_spec(steps: Sequence[UpdateStep], model: Spec, code: Path | None = None) -> Spec:
+def sent_spec(steps: Sequence[Transform | Custom], model: Spec, code: Path | None = None) -> Spec:
     """Returns the spec of a delta after the ``[[update]]`` steps. ``model``: the spec before."""
     for step in steps:
         model = _transform(step, code).spec(model)
     return model
 
 
-def _transform(step: UpdateStep, code: Path | None) -> Transform:
+def _transform(step: Transform | Custom, code: Path | None) -> Transform:
     return step.load(code) if isinstance(step, Custom) else step
