@@ -267,14 +267,14 @@ class ReceivedParts:
     """The received parts of one message."""
 
     def __init__(
-        self, parts: Parts, room: Callable[[int], InMemory | InFile], skip: int = 0
+        self, parts: Parts, allocate: Callable[[int], InMemory | InFile], skip: int = 0
     ) -> None:
-        """room: returns memory for the whole message. It is called when the first part arrives.
+        """allocate: returns memory for the whole message. It is called when the first part arrives.
         skip: how many bytes at the beginning are not needed.
         """
         self.parts = parts
-        self._make_room = room
-        self._room: InMemory | InFile | None = None
+        self._allocate = allocate
+        self._body: InMemory | InFile | None = None
         #: The length of each part, by its place.
         self._lengths: dict[int, int] = {}
         #: How many bytes at the beginning have arrived without a gap.
@@ -297,8 +297,8 @@ class ReceivedParts:
         if not isinstance(place, int) or place in self._lengths or not length:
             return
         if 0 <= place <= self.parts.size - length and self.parts.size <= MAX_BODY_BYTES:
-            self._room = self._room or self._make_room(self.parts.size)
-            self._room.write(place, part.body)
+            self._body = self._body or self._allocate(self.parts.size)
+            self._body.write(place, part.body)
             self._lengths[place] = length
             while self.prefix in self._lengths:
                 self.prefix += self._lengths[self.prefix]
@@ -307,8 +307,8 @@ class ReceivedParts:
 
     def take(self) -> memoryview:
         """Returns the whole body, read-only."""
-        assert self._room is not None
-        view = self._room.take()
+        assert self._body is not None
+        view = self._body.take()
         self.drop()
         if self.parts.size > _TRIM_BYTES:
             trim_memory()  # glibc would keep the memory of the parts, in many pieces
@@ -316,6 +316,6 @@ class ReceivedParts:
 
     def drop(self) -> None:
         """Free the memory or the file of a message that is no longer needed."""
-        if self._room is not None:
-            self._room.close()
-        self._room = None
+        if self._body is not None:
+            self._body.close()
+        self._body = None

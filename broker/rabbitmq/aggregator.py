@@ -82,23 +82,12 @@ class RabbitMQAggregatorPort(Port):
         self._consuming.attach(self._lock.link_up)
 
     def lead(self, timeout_s: float) -> bool:
-        def held() -> bool:
-            self._check()
-            return self._lock.held
-
-        def answered() -> bool:
-            return held() or self._lock.refused
-
-        def declared() -> bool:
-            self._check()
-            return self._publisher.ready
-
         with self._changed:
             self._lock.seek()
-            self._changed.wait_for(held, timeout_s)
+            self._wait_for(lambda: self._lock.held, timeout_s)
             # Wait until the broker shows who leads. Before that, perhaps no aggregator leads.
-            self._changed.wait_for(answered, ANSWER_S)
-            if not held():
+            self._wait_for(lambda: self._lock.held or self._lock.refused, ANSWER_S)
+            if not self._lock.held:
                 if not self._led:
                     self._lock.rest()
                 return False
@@ -109,7 +98,7 @@ class RabbitMQAggregatorPort(Port):
                 caretaker = Caretaker(self._publishing, self._declarations)
                 self._publishing.attach(caretaker.link_up)
                 self._publishing.attach(self._board.link_up)
-            self._changed.wait_for(declared)
+            self._wait_for(lambda: self._publisher.ready)
             if begins:  # the consumer of parts binds its queue to the new exchange
                 self._lock.follow(self._in_parts.consumer)
         return True
@@ -152,14 +141,10 @@ class RabbitMQAggregatorPort(Port):
                 purged.append(frame.method.message_count)  # type: ignore[attr-defined]
                 self._changed.notify_all()
 
-        def answered() -> bool:
-            self._check_lead()
-            return bool(purged)
-
         with self._changed:
             while not purged:
                 self._publishing.call(ask)
-                self._changed.wait_for(answered, _ASK_AGAIN_S)
+                self._lead.wait_for(lambda: purged, _ASK_AGAIN_S)
         return purged[0]
 
     def consume(

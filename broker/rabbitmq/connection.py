@@ -94,7 +94,7 @@ class Link:
         self.title = title
         self.fail = fail
         self.changed = changed
-        self._told = ""
+        self._last_logged = ""
         self._refusals = refusals
         self._hosts = hosts
         #: The index of the present or next host.
@@ -174,8 +174,8 @@ class Link:
         self._log(logging.INFO, text)
 
     def _log(self, level: int, text: str, kind: str | None = None) -> None:
-        if text != self._told:
-            self._told = text
+        if text != self._last_logged:
+            self._last_logged = text
             limit = {"kind": f"{self.title}: {kind}", "every_s": _AWAY_EVERY_S} if kind else None
             _log.log(level, "%s: %s", self.title, text, extra=limit)
 

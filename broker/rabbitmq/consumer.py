@@ -221,8 +221,8 @@ class Consumer(RobustChannel):
         """Replace a full subscription, if the inbox has room for all messages of a new one."""
         with self.link.changed:
             endless = self._ahead >= self._prefetch
-            room = endless or len(self._inbox) + self._at_once <= self._ahead
-            if self._left or not room or (channel := self.open_channel) is None:
+            has_space = endless or len(self._inbox) + self._at_once <= self._ahead
+            if self._left or not has_space or (channel := self.open_channel) is None:
                 return
             if self._subscription:
                 channel.basic_cancel(self._subscription)

@@ -31,18 +31,13 @@ class RabbitMQHelperPort(Port):
         self._consuming.attach(self._requests.link_up)
 
     def receive(self, timeout_s: float) -> Delivery | None:
-        with self._changed:
-            return self._changed.wait_for(self._next, timeout_s)
+        return self._wait_for(self._requests.take, timeout_s)
 
     def answer(self, envelope: Envelope) -> None:
         self._publisher.publish(self._topology.masks.route, [envelope])
 
     def ack(self, delivery: Delivery) -> None:
         self._requests.ack(delivery)
-
-    def _next(self) -> Delivery | None:
-        self._check()
-        return self._requests.take()
 
 
 class HelperQueues:
@@ -67,13 +62,7 @@ class HelperQueues:
 
         The answer is acked at once. If the aggregator loses an answer, it repeats the request.
         """
-
-        def arrived() -> Delivery | None:
-            self._lead.check()
-            return self._masks.take()
-
-        with self._lead.changed:
-            delivery = self._lead.changed.wait_for(arrived, timeout_s)
+        delivery = self._lead.wait_for(self._masks.take, timeout_s)
         if delivery is None:
             return None
         self._masks.ack(delivery)

@@ -14,6 +14,7 @@ from fluffle.broker.rabbitmq.caretaker import Declarations
 from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.consumer import Consumer
 from fluffle.broker.rabbitmq.leadership import LeaderLock
+from fluffle.broker.rabbitmq.port import T, wait_for
 from fluffle.broker.rabbitmq.publisher import Publisher
 from fluffle.broker.rabbitmq.robust_channel import Declares
 from fluffle.broker.topology import Queue, Topology
@@ -42,6 +43,10 @@ class Lead:
     def changed(self) -> threading.Condition:
         """The consuming connection's lock, on which threads wait for changes."""
         return self.consuming.changed
+
+    def wait_for(self, find: Callable[[], T], timeout_s: float) -> T:
+        """As ``changed.wait_for``. Raises: the errors of ``check``."""
+        return wait_for(self.changed, self.check, find, timeout_s)
 
     def publisher(
         self, prepare: Callable[[Channel], object], declares: Declares | None = None
@@ -75,15 +80,10 @@ class Lead:
     @contextmanager
     def following(self, reader: Consumer) -> Iterator[None]:
         """Inside this context, ``changed`` is held. The reader is open while this port leads."""
-
-        def ready() -> bool:
-            self.check()
-            return reader.has_stood
-
         with self.changed:
             self.lock.follow(reader)
             try:
-                self.changed.wait_for(ready, ANSWER_S)
+                self.wait_for(lambda: reader.has_stood, ANSWER_S)
                 yield
             finally:
                 self.lock.unfollow(reader)

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable
 from fluffle.broker.rabbitmq.caretaker import OptionalQueue
 from fluffle.broker.rabbitmq.consumer import Consumer
 from fluffle.broker.rabbitmq.lead import Lead
-from fluffle.broker.transport import Delivery, Envelope
+from fluffle.broker.rabbitmq.port import wait_for
+from fluffle.broker.transport import Envelope
 
 #: How many received messages may wait in memory.
 _AHEAD = 32
@@ -43,13 +44,10 @@ class RabbitMQLog:
 
     def read(self, timeout_s: float) -> tuple[int, Envelope] | None:
         """Returns the next message and its place in the stream; None after ``timeout_s``."""
-
-        def arrived() -> Delivery | None:
-            self._check()
-            return self._reader.take()
-
         with self._reader.link.changed:
-            delivery = self._reader.link.changed.wait_for(arrived, timeout_s)
+            delivery = wait_for(
+                self._reader.link.changed, self._check, self._reader.take, timeout_s
+            )
             if delivery is None:
                 return None
             self._reader.ack(delivery)

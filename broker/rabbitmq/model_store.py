@@ -37,8 +37,8 @@ class ModelStore:
         """publisher: sends models that fit into one message, and the notices of larger ones."""
         self._lead = lead
         self._publisher = publisher
-        self._store = PartsStream(lead, lead.topology.model_parts)
-        self.slow_downloads = SlowDownloads(self._store)
+        self._parts = PartsStream(lead, lead.topology.model_parts)
+        self.slow_downloads = SlowDownloads(self._parts)
         #: The name of the model whose parts are sent early, and the future place of these parts.
         self._ahead: tuple[str, Future[_Places | None]] | None = None
         self._beside = ThreadPoolExecutor(1, "model parts")
@@ -80,37 +80,33 @@ class ModelStore:
         If the node of a mailbox is dead, the mailbox may never confirm the model. The worker of a
         dead mailbox already has a new mailbox, and has read the model from the stream.
         """
-        more: dict[str, int | str] = {}
         model = envelope.content
-        if isinstance(model, GlobalModel):
-            if model.plan.secure is not None:  # the helper's answer is as large, and has no parts
-                self._publisher.check_size(self._lead.topology.assign, envelope.size)
-            if is_rounded(model):  # the last version may have the same weights, but is exact
-                more[WEIGHTS] = f"{tensors_sha256(model.tensors)} in {model.plan.bits} bits"
-            elif is_large(envelope):
-                more[WEIGHTS] = tensors_sha256(model.tensors)
+        if isinstance(model, GlobalModel) and model.plan.secure is not None:
+            # The helper's answer is as large, and has no parts.
+            self._publisher.check_size(self._lead.topology.assign, envelope.size)
+        weights = _weights_header(envelope)  # while another thread may still send the parts
         places = self._sent_ahead(envelope.message_id) or self._put_if_large(envelope)
         if places is None:
             if self._publisher.whole(envelope.size, partial(self._publish, envelope)):
                 return
             places = self._put(envelope)
-        self._publish(notice_of(envelope, places | more | self.slow_downloads.headers()))
+        self._publish(notice_of(envelope, places | weights | self.slow_downloads.headers()))
 
     def _put_if_large(self, envelope: Envelope, ahead: bool = False) -> _Places | None:
         """Send a large or rounded model's parts. None: try to send it whole."""
         model = envelope.content
-        if isinstance(model, GlobalModel) and is_rounded(model) and self._store.exists():
+        if isinstance(model, GlobalModel) and is_rounded(model) and self._parts.exists():
             places = self._put(Envelope.of(packed(model)), ahead)
             if model.plan.evaluation.every_updates:
                 places |= {EXACT + key: value for key, value in self._put(envelope).items()}
             return places
-        if self._publisher.cuts(envelope.size) or (is_large(envelope) and self._store.exists()):
+        if self._publisher.cuts(envelope.size) or (is_large(envelope) and self._parts.exists()):
             return self._put(envelope, ahead)
         return None
 
     def _put(self, model: Envelope, ahead: bool = False) -> _Places:
         self.slow_downloads.rescue(model.size)
-        parts = self._store.put(model, ahead)
+        parts = self._parts.put(model, ahead)
         self.slow_downloads.add(parts)
         return parts.headers()
 
@@ -137,3 +133,13 @@ class ModelStore:
                 f"delete the queue {self._lead.topology.latest_model.name}. The aggregator then "
                 "creates the queue again"
             )
+
+
+def _weights_header(envelope: Envelope) -> dict[str, int | str]:
+    """Returns the header by which a worker knows weights that it has already downloaded."""
+    model = envelope.content
+    if not isinstance(model, GlobalModel):
+        return {}
+    if is_rounded(model):  # the last version may have the same weights, but is exact
+        return {WEIGHTS: f"{tensors_sha256(model.tensors)} in {model.plan.bits} bits"}
+    return {WEIGHTS: tensors_sha256(model.tensors)} if is_large(envelope) else {}

@@ -82,15 +82,11 @@ class PartsStream:
             if part.headers.get(NAME) == name and not part.size:
                 offsets.append(reader.offset)
 
-        def has_arrived() -> bool:
-            self._lead.check()
-            return bool(offsets)
-
         # Unlike ``Lead.reader``, this one declares nothing, which would delay every version.
         last = {"x-stream-offset": "last"}
         reader = Consumer(
             self._lead.consuming, lambda _: self._stream.name, 1, arguments=last, on_message=see
         )
         with self._lead.following(reader):
-            self._lead.changed.wait_for(has_arrived, ANSWER_S)
+            self._lead.wait_for(lambda: offsets, ANSWER_S)
         return offsets[0] if offsets else None

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
 import pika
 
@@ -19,6 +21,8 @@ from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.renewal import Renewal
 from fluffle.broker.topology import Topology
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -51,6 +55,22 @@ class Settings:
             Credentials(partial(self._to, url, connection_name), secrets_of(url))
             for url in alternatives(self.url)
         ]
+
+
+def wait_for(
+    changed: threading.Condition,
+    check: Callable[[], None],
+    find: Callable[[], T],
+    timeout_s: float | None,
+) -> T:
+    """As ``changed.wait_for``, but ``check`` may end the wait with an error."""
+
+    def found() -> T:
+        check()
+        return find()
+
+    with changed:
+        return changed.wait_for(found, timeout_s)
 
 
 class Port:
@@ -107,6 +127,9 @@ class Port:
             raise Closed
         if self._failure is not None:
             raise self._failure
+
+    def _wait_for(self, find: Callable[[], T], timeout_s: float | None = None) -> T:
+        return wait_for(self._changed, self._check, find, timeout_s)
 
     def _fail(self, error: Exception) -> None:
         with self._changed:

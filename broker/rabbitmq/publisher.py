@@ -148,22 +148,23 @@ class Publisher(RobustChannel):
         """Returns whether a queue receives parts on this route. An aggregator with too few rights
         cannot make such a queue. Raises: Recalled, and the errors of ``check``.
         """
-        if route not in self._routes_for_parts:
-            trial = self._outgoing(route, TRIAL)
-            trial.needs_queue = False
-            with suppress(_NoQueue):
-                self._confirmed([trial])
-                self._routes_for_parts.add(route)
+        if route not in self._routes_for_parts and self._reaches_queue(route, TRIAL):
+            self._routes_for_parts.add(route)
         return route in self._routes_for_parts
 
     def check_size(self, exchange: str, size: int) -> None:
         """Raises: MessageTooLarge if the broker accepts no whole message of this size."""
         if size > self._accepted_size:
-            trial = self._outgoing((exchange, "nowhere"), Envelope(bytes(size)))
-            trial.needs_queue = False
-            with suppress(_NoQueue):
-                self._confirmed([trial])
+            self._reaches_queue((exchange, "nowhere"), Envelope(bytes(size)))
             self._accepted_size = size
+
+    def _reaches_queue(self, route: Route, envelope: Envelope) -> bool:
+        trial = self._outgoing(route, envelope)
+        trial.needs_queue = False
+        with suppress(_NoQueue):
+            self._confirmed([trial])
+            return True
+        return False
 
     def _confirmed(
         self,

@@ -69,7 +69,7 @@ class SlowDownloads:
         """Remember the model that was just written, and forget those that it has pushed out."""
         with self._lock:
             self._models[parts.name] = _Stored(parts, self._stream.written)
-            while self._room(oldest := next(iter(self._models.values()))) < 0:
+            while self._headroom(oldest := next(iter(self._models.values()))) < 0:
                 del self._models[oldest.parts.name]
 
     def hear(self, mark: Envelope) -> None:
@@ -91,7 +91,7 @@ class SlowDownloads:
         # before the first parts are gone.
         needed = 2 * size + sum(rest for _, rest in rests)
         for model, rest in sorted(rests, key=lambda one: one[0].end):
-            if self._room(model) < needed and (copy := self._stream.copy(model.parts, rest)):
+            if self._headroom(model) < needed and (copy := self._stream.copy(model.parts, rest)):
                 with self._lock:
                     self._models.pop(copy.name, None)
                     model.parts = copy
@@ -114,13 +114,13 @@ class SlowDownloads:
         with self._lock:
             for name, model in [*self._wanted.items()]:
                 rest = model.rest()
-                if not rest or self._room(model) < 0:
+                if not rest or self._headroom(model) < 0:
                     del self._wanted[name]
                 elif rest <= left:
                     left -= rest
                     rests.append((model, rest))
         return rests
 
-    def _room(self, model: _Stored) -> int:
+    def _headroom(self, model: _Stored) -> int:
         """Returns how many more bytes the stream takes before it may delete the model's end."""
         return self._stream.keeps - (self._stream.written - model.end)

@@ -236,8 +236,8 @@ class UpdatesInParts:
                 # them. So no user can displace the updates of others.
                 of_each = Counter(t.key[0] for t in without)
                 self._forget(min(without, key=lambda t: (-of_each[t.key[0]], t.at)))
-        room = partial(InFile, folder=self._folder)
-        return self._transfers.setdefault(key, Transfer(key, ReceivedParts(parts, room)))
+        in_file = partial(InFile, folder=self._folder)
+        return self._transfers.setdefault(key, Transfer(key, ReceivedParts(parts, in_file)))
 
     def _forget(self, transfer: Transfer) -> None:
         size = human_bytes(transfer.gathered.parts.size)

@@ -137,14 +137,6 @@ class RabbitMQWorkerPort(Port):
     def wait_model(self, newer_than: Order | None, timeout_s: float) -> Envelope | None:
         return self._wait_for(partial(self._models.whole, newer_than), timeout_s)
 
-    def _wait_for(self, find: Callable[[], Envelope | None], timeout_s: float) -> Envelope | None:
-        def found() -> Envelope | None:
-            self._check()
-            return find()
-
-        with self._changed:
-            return self._changed.wait_for(found, timeout_s)
-
     def forget_model(self, envelope: Envelope) -> None:
         with self._changed:
             self._models.forget(envelope)
