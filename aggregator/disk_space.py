@@ -16,7 +16,7 @@ from fluffle.schemas.tensors import Spec
 _HEAD_BYTES = 1024
 
 
-def room_for_updates(
+def space_for_updates(
     experiment: Experiment, folder: Path, update: Spec, kept: int, kept_bytes: int
 ) -> str:
     """Check that the disk has space for the updates that the run will store. Returns a line that
@@ -32,10 +32,10 @@ def room_for_updates(
     updates = max(0, stop.versions * experiment.quorum - kept)
     free = shutil.disk_usage(folder).free
     is_short = updates * size > free
-    room = f"Only {human_bytes(free)}" if is_short else human_bytes(free)
+    space = f"Only {human_bytes(free)}" if is_short else human_bytes(free)
     line = (
         f"aggregation.keep_updates archives up to {human_bytes(updates * size)}: {updates} "
-        f"updates of {human_bytes(size)}. {room} are free in {folder}"
+        f"updates of {human_bytes(size)}. {space} are free in {folder}"
     )
     ends_sooner = stop.stops_by_results or stop.max_minutes is not None
     if is_short and not ends_sooner:

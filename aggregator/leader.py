@@ -46,7 +46,7 @@ from fluffle.aggregator.coordinator.effects import (
 )
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.coordinator.timers import QUIET_S
-from fluffle.aggregator.disk_space import room_for_updates
+from fluffle.aggregator.disk_space import space_for_updates
 from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.aggregator.ledger.facts.verdicts import newest_verdicts
@@ -171,7 +171,7 @@ class Leader:
     def start(self, initial: Tensors | None) -> None:
         """Publish the model, issue turns and start to receive messages. Raises: UserError."""
         if self.coordinator.phase == "running":
-            self._check_room()
+            self._check_disk_space()
         elif initial is not None:
             check_initial(initial)
         # These effects publish an existing model. The model's size limits the size of later
@@ -276,7 +276,7 @@ class Leader:
                 "examples, set task.validation, or add a method validation() to the task."
             )
 
-    def _check_room(self) -> None:
+    def _check_disk_space(self) -> None:
         """Log how much disk space the stored updates will need. Raises: UserError if the disk has
         too little space.
         """
@@ -285,7 +285,7 @@ class Leader:
             rules = self.coordinator.admission.rules
             update = transforms.sent_spec(rules.steps, expected, rules.code)
             kept = self._ledger.kept()
-            _log.info(room_for_updates(self._experiment, self._ledger.folder, update, *kept))
+            _log.info(space_for_updates(self._experiment, self._ledger.folder, update, *kept))
 
     # ---- messages
 
@@ -445,7 +445,7 @@ class Leader:
                 ledger.record_dropouts(assignments)
             case MakeVersion():
                 if effect.version == 0:
-                    self._check_room()
+                    self._check_disk_space()
                 keep = self._experiment.aggregation.keep_versions
                 if effect.model is not None:
                     self._ahead = self._envelope(effect.model)
@@ -576,13 +576,13 @@ class Leader:
             envelope = self._envelope(model)
         if sites := self._experiment.residents:
             run_id = model.run.run_id
-            told = verdict_headers(run_id, newest_verdicts(self._ledger, run_id, sites))
+            headers = verdict_headers(run_id, newest_verdicts(self._ledger, run_id, sites))
             newest = self.coordinator.admission.residents
             answered = {site for site in sites if newest.get(site) == model.version}
-            told |= answered_header(sites, answered)
+            headers |= answered_header(sites, answered)
             if model.final and (self._ledger.best() or self._ledger.has_site_results()):
-                told[BEST_FOLLOWS] = 1
-            envelope = replace(envelope, headers={**envelope.headers, **told})
+                headers[BEST_FOLLOWS] = 1
+            envelope = replace(envelope, headers={**envelope.headers, **headers})
             self._last = envelope if model.final else None
         if model.asks_for_weights:
             _log.info(

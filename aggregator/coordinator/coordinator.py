@@ -608,9 +608,7 @@ class Coordinator:
         ):
             self.evaluated = evaluation
         trouble = self.stopping.trouble(evaluation)
-        if (
-            trouble is not None and self._ending[0] != "failed"
-        ):  # keep the reason of the first failure
+        if trouble is not None and self._ending[0] != "failed":  # the first failure stays
             self._ending = ("failed", trouble)
         ending = self.stopping.reason(evaluation.version, evaluation.metrics)
         if self.phase == "running" and trouble is not None:
@@ -656,8 +654,8 @@ class Coordinator:
         is_last = self.version >= self.experiment.experiment.versions
         publish = None if is_last else self._publish()
         model = None if publish is None else publish.model
-        told = at_s if uses_time(self._strategy) else None
-        yield MakeVersion(self.version, state, closed_by, folds, turn, heard, model, told)
+        step_s = at_s if uses_time(self._strategy) else None
+        yield MakeVersion(self.version, state, closed_by, folds, turn, heard, model, step_s)
         if publish is None:
             yield from self._end(f"{self.version} versions made", now)
         else:
@@ -754,7 +752,7 @@ class Coordinator:
                 version=self.version,
                 attempt=self._attempts.number,
                 final=final,
-                updates=self._updates_told,
+                updates=self._published_updates,
                 plan=self._plan,
                 site_states=",".join(states) if states else None,
                 tensors=tensors,
@@ -762,7 +760,7 @@ class Coordinator:
         )
 
     @property
-    def _updates_told(self) -> int:
+    def _published_updates(self) -> int:
         """How many updates have counted so far. Workers receive this number with the model. If the
         real number is secret, workers receive the expected number.
         """

@@ -6,7 +6,7 @@ computed from the durations of answered turns::
 
     until ENOUGH turns were answered:  LONGEST_TURN_S
     then:  FACTOR * the longest duration of the last WINDOW turns,
-           but at least LEAST_S and at most LONGEST_TURN_S
+           but at least MIN_S and at most LONGEST_TURN_S
 
 A duration begins when the turn is issued, and ends when its update arrives. So it includes the wait
 for a free slot.
@@ -23,7 +23,7 @@ from collections import deque
 from fluffle.base.saved import saved
 from fluffle.schemas.tables.participation import LONGEST_TURN_S
 
-LEAST_S = 10.0
+MIN_S = 10.0
 ENOUGH = 5
 WINDOW = 100
 FACTOR = 3.0
@@ -72,4 +72,4 @@ class Patience:
         took.append(now - began)
         self._longest = max(took) if longest_leaves else max(self._longest, took[-1])
         if len(took) >= ENOUGH:
-            self.seconds = min(LONGEST_TURN_S, max(LEAST_S, FACTOR * self._longest))
+            self.seconds = min(LONGEST_TURN_S, max(MIN_S, FACTOR * self._longest))

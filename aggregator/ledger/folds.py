@@ -1,8 +1,7 @@
 """Reads and writes the records of aggregated updates.
 
 The table ``updates`` has a column for each required fact (``schemas.facts``). The table
-``optional_facts`` has the other facts as JSON. It is created with its first row, and is not a part
-of the ledger's format, so that earlier releases can still read and continue the run.
+``optional_facts`` has the other facts as JSON.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ from operator import attrgetter
 from typing import Any
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.aggregator.ledger.schema import has_table
 from fluffle.schemas import facts
 
 _FIELDS = [name for name in UpdateRecord.model_fields if name not in facts.OPTIONAL]
@@ -57,7 +57,7 @@ def insert_folds(
 
 def optional_facts(db: sqlite3.Connection) -> dict[str, dict[str, Any]]:
     """Returns the optional facts of the updates that have some, by update id."""
-    if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'optional_facts'").fetchone():
+    if not has_table(db, "optional_facts"):
         return {}
     rows = db.execute("SELECT update_id, facts FROM optional_facts")
     return {update_id: facts.from_json(text) for update_id, text in rows}

@@ -5,9 +5,6 @@
     code/.earlier/1/       the files of the first stage that a later stage has replaced
     architecture.json      the layers of the Keras model, to build it without the data
 
-Releases 0.1.0 and 0.2.0 stored only the files of strategies, selections and triggers. For their
-runs, the first stage follows from these files and from ``environment.json``.
-
 The process that launches a run describes the data, because the aggregator does not read them.
 """
 
@@ -21,7 +18,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from fluffle.aggregator.ledger.record import read_environments
+from fluffle.aggregator.ledger.earlier import log_unrecorded, unrecorded_stage
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.durable import make_folders, replace_file
 from fluffle.base.errors import printable
@@ -29,7 +26,7 @@ from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of, hashes_
 from fluffle.plugins.plain_code import plain
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.provenance import FIRST_RELEASE, SECOND_RELEASE, DataDescription, Stage
+from fluffle.schemas.provenance import Stage
 
 _log = logging.getLogger(__name__)
 
@@ -87,18 +84,7 @@ def stages_of(folder: Path, meta: dict[str, str]) -> list[Stage]:
         _log.warning("%s is damaged, so changes of the run's code and data are not noticed", path)
     if meta.get("epoch", "0") == "0":
         return []
-    copies = {file.name: file.read_bytes() for file in sorted((folder / CODE).glob("*.py"))}
-    return [Stage(code=hashes_of(copies), data=DataDescription(read_as=_release(folder, meta)))]
-
-
-def _release(folder: Path, meta: dict[str, str]) -> str | None:
-    """Returns the earlier release that last trained this run; None for a later release."""
-    environments = read_environments(folder)
-    if not environments:
-        # The preview of 0.1.0 stored no environment. A replica has none until it first leads.
-        return None if "log" in meta else FIRST_RELEASE
-    release = environments[-1].get("packages", {}).get("fluffle")
-    return release if release in (FIRST_RELEASE, SECOND_RELEASE) else None
+    return [unrecorded_stage(folder, folder / CODE, meta)]
 
 
 def changed_file(stage: Stage, files: CodeFiles) -> str | None:
@@ -219,20 +205,7 @@ def _followed_by(stages: list[Stage], stage: Stage, files: CodeFiles, version: i
         return [*stages, stage]
     if last.code_sha256 is None:
         if files:
-            _log.info(
-                "The folder has no complete record of this run's code and data, so changes cannot "
-                "be noticed. The run continues with the present files."
-            )
-        if (
-            stage.data.read_as == FIRST_RELEASE
-            and files
-            and not (stage.data.files or stage.data.parts)
-        ):
-            _log.warning(
-                "Release %s began this run. If separate workers use Fluffle's readers without "
-                'classes= and features=, add class_order="text" and, for tables, keep_index=True.',
-                FIRST_RELEASE,
-            )
+            log_unrecorded(stage.data)
         return [*stages, stage]
     kept: dict[str, Any] = {"since_version": last.since_version, "trial": stage.trial or last.trial}
     if stage.code.keys() < last.code.keys():  # this machine does not have all files

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import time
-from contextlib import closing
 from pathlib import Path
 
 from fluffle.aggregator.ledger.database import Database
+from fluffle.aggregator.ledger.earlier import repeats_earlier_run
 from fluffle.aggregator.ledger.facts.privacy import new_secrets
-from fluffle.aggregator.ledger.leftovers import RECORDED, refuse_newer, refuse_without_run
+from fluffle.aggregator.ledger.leftovers import refuse_newer, refuse_without_run
 from fluffle.aggregator.ledger.provenance import check_unchanged
-from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.record import arithmetic
 from fluffle.aggregator.ledger.same_run import as_begun, difference_of
 from fluffle.aggregator.ledger.weights import StaleLeader
@@ -77,7 +76,7 @@ class RunEntry(Database):
             if stored is None:
                 self._set(clock=clock, run_id=run_id, run_started=run_started, epoch=0)
                 self._set(status="running", created_at=time.time())
-                if not self._repeats_earlier_run():
+                if not repeats_earlier_run(self.folder):
                     self._set(**BEGUN)
                 if experiment.privacy is not None:
                     self._set(**new_secrets(experiment, clock, code))
@@ -136,13 +135,6 @@ class RunEntry(Database):
             departures = self.departures()
             departures[version] = sorted(sites.union(departures.get(version, ())))
             self._set(departures=json.dumps(departures))
-
-    def _repeats_earlier_run(self) -> bool:
-        """Returns whether the new run repeats a simulation that an earlier release has begun."""
-        for file in self.folder.glob(f"{RECORDED}/*/{LEDGER}"):
-            with closing(LedgerReader(file.parent)) as stopped:
-                return began_earlier(stopped.meta)
-        return False
 
     def _stored_experiment(self) -> Experiment | None:
         """Returns the run's experiment. Returns None if the folder has no run yet."""

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import logging
 
-from fluffle.aggregator.strategies.balanced import BalancedParameters
+from fluffle.aggregator.ledger.earlier import aggregation_as_begun, log_device_paths
 from fluffle.schemas import Experiment
 from fluffle.schemas.table import MayChange
-from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
 from fluffle.schemas.tables.columns import without_scales
 from fluffle.schemas.tables.data import VALIDATION
-from fluffle.schemas.tables.device_tables import is_path
 
 _log = logging.getLogger(__name__)
 
@@ -28,11 +26,6 @@ MAY_CHANGE = tuple(
     for key, field in table.model_fields.items()
     if any(isinstance(mark, MayChange) and mark.within is None for mark in field.metadata)
 )
-#: Keys of [aggregation] that ``fluffle.schemas.stored`` adds to the stored experiments of earlier
-#: releases.
-_RULES = ("averages", "byzantine_updates")
-#: The default strategies before 0.3.0, and of 0.3.0.
-_EARLIER_DEFAULTS = ("fedbuff", "paced")
 
 
 def difference_of(began: Experiment, given: Experiment) -> str | None:
@@ -85,58 +78,5 @@ def as_begun(experiment: Experiment, stored: Experiment, is_earlier: bool = Fals
             _log.info(
                 f"this run still uses aggregation.{key} = {kept!r}, the value with which it began"
             )
-    for key in ("trace", "hardware"):
-        path = stored.devices and getattr(stored.devices, key)
-        if path and is_path(path) and experiment.devices and getattr(experiment.devices, key):
-            _log.info(
-                f"an earlier release of Fluffle stored only the path of devices.{key} ({path}), "
-                "not the contents of the file. The run continues with the present contents."
-            )
+    log_device_paths(experiment, stored)
     return experiment.model_copy(update={"task": task, "aggregation": table})
-
-
-def aggregation_as_begun(
-    experiment: Experiment, stored: Experiment, is_earlier: bool
-) -> AggregationTable:
-    """Returns the experiment's ``[aggregation]`` with the defaults with which ``stored`` began."""
-    table = experiment.aggregation
-    before = stored.aggregation
-    if table.deadline_s is None and before.deadline_s == DEADLINE_S:
-        table = table.model_copy(update={"deadline_s": DEADLINE_S})
-    if before.strategy in _EARLIER_DEFAULTS and _names_no_strategy(experiment):
-        earlier = keys_of(before.strategy)
-        keys = table.model_dump(exclude_unset=True, include=set(earlier.model_fields))
-        return earlier.model_validate({**keys, "strategy": before.strategy})
-    if before.strategy != table.strategy:
-        return table
-    if isinstance(before, BalancedParameters) and "formula" not in table.model_fields_set:
-        table = table.model_copy(update={"formula": before.formula})
-    for key in _RULES:
-        value = getattr(before, key, None)
-        if value is not None and getattr(table, key, None) is None:
-            table = table.model_copy(update={key: value})
-    if getattr(table, "averages", None) == "deltas" and getattr(before, "averages", None) is None:
-        table = table.model_copy(update={"averages": None})  # the same rule
-    return _as_built_in_earlier(table, stored) if is_earlier else table
-
-
-def _names_no_strategy(experiment: Experiment) -> bool:
-    """With ``[secure_aggregation]``, the default cannot be told from a user's "paced"."""
-    table = experiment.aggregation
-    is_masked_default = experiment.secure_aggregation is not None and table.strategy == "paced"
-    return is_masked_default or "strategy" not in table.model_fields_set
-
-
-def _as_built_in_earlier(table: AggregationTable, stored: Experiment) -> AggregationTable:
-    """Before 0.3.0, the built-in experiment "mnist" set the staleness, and "seed" averaged deltas.
-    Returns the table without these changes of their files.
-    """
-    name = stored.experiment.name
-    before = stored.aggregation
-    was_polynomial = getattr(before, "staleness", None) == "polynomial"
-    if name == "mnist" and was_polynomial and "staleness" not in table.model_fields_set:
-        return table.model_copy(update={"staleness": "polynomial"})
-    was_deltas = getattr(before, "averages", None) is None
-    if name == "seed" and was_deltas and getattr(table, "averages", None):
-        return table.model_copy(update={"averages": None})
-    return table

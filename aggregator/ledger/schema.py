@@ -106,3 +106,10 @@ def migrate(db: sqlite3.Connection, file: Path) -> None:
         for statement in migration.split(";"):
             db.execute(statement)
     db.execute(f"PRAGMA user_version = {SCHEMA}")
+
+
+def has_table(db: sqlite3.Connection, name: str) -> bool:
+    """Returns whether an optional table exists. Such a table is created with its first row, and is
+    no part of the ledger's format, so that earlier releases can still read and continue the run.
+    """
+    return bool(db.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (name,)).fetchone())

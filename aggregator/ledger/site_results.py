@@ -1,8 +1,7 @@
 """Reads and writes the metrics that sites share about their held-out examples.
 
-The tables ``site_results`` and ``site_bins`` are created with their first rows, and are not a part
-of the ledger's format, so that earlier releases can still read and continue the run. Means over
-sites are rows of the table ``evaluations``, as long as no evaluator measures the run.
+The tables ``site_results`` and ``site_bins`` are optional. Means over sites are rows of the table
+``evaluations``, as long as no evaluator measures the run.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import sqlite3
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from fluffle.aggregator.ledger.schema import has_table
 from fluffle.schemas import Evaluation
 from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.site_metrics import MEAN, is_mean, yardstick_of
@@ -54,7 +54,7 @@ def bins_of(
     db: sqlite3.Connection, results: Mapping[str, Iterable[int]]
 ) -> dict[tuple[str, int], AucBins]:
     """Returns the bins that came with these versions of each site, by site and version."""
-    if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'site_bins'").fetchone():
+    if not has_table(db, "site_bins"):
         return {}
     select = "SELECT bins FROM site_bins WHERE site = ? AND version = ?"
     return {
@@ -68,7 +68,7 @@ def bins_of(
 
 def has_results(db: sqlite3.Connection) -> bool:
     """Returns whether any site has shared metrics."""
-    return bool(db.execute("SELECT 1 FROM sqlite_master WHERE name = 'site_results'").fetchone())
+    return has_table(db, "site_results")
 
 
 def results_of(db: sqlite3.Connection, site: str, most: int, until: int) -> list[SiteResult]:

@@ -30,14 +30,14 @@ class Progress(Observer):
         self._clock = clock
         self._last = clock() - _EVERY_S
         self._left_out = 0
-        self._told = False
+        self._has_logged_lead = False
 
     def tick(self) -> None:
         """Log once that this aggregator leads the run. On a slow broker, an aggregator may wait for
         a minute until it leads.
         """
-        if not self._told:
-            self._told = True
+        if not self._has_logged_lead:
+            self._has_logged_lead = True
             log.info(f"this aggregator leads run {self._coordinator.run.run_id}")
 
     def after(self, effect: Effect) -> None:

@@ -25,6 +25,7 @@ from fluffle.aggregator.strategies.base import (
     Strategy,
     model_of,
 )
+from fluffle.aggregator.strategies.earlier import methods_before_0_3
 from fluffle.aggregator.strategies.extras import METHODS, Order, methods_of
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import STRATEGY, blamed, guarded
@@ -38,8 +39,6 @@ from fluffle.schemas.tensors import DTYPES, NAME, Array, misfit, not_finite, spe
 
 _log = logging.getLogger(__name__)
 
-#: Before 0.3.0, Fluffle called only these optional methods, and only if the strategy had ``asks``.
-_OF_ASKING = ("broadcast", "wants")
 #: Properties of an experiment that a strategy's table may decide, with their keys.
 _DERIVED = {
     "quorum": "aggregation.quorum",
@@ -113,8 +112,8 @@ class CustomStrategy:
         methods = methods_of(strategy)
         is_asking = isinstance(asks, str) and asks in get_args(Asks)
         if is_earlier:
-            is_asking = is_asking and set(_OF_ASKING) <= set(methods)
-            methods = list(_OF_ASKING) if is_asking else []
+            methods = methods_before_0_3(methods, is_asking)
+            is_asking = bool(methods)
         if is_asking:
             self.asks = asks
         for name in methods:

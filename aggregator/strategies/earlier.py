@@ -1,4 +1,6 @@
-"""The formula that balanced had in 0.4.0. Runs of this release continue and replay with it::
+"""What strategies need only for runs and workers of earlier releases.
+
+The formula that balanced had in 0.4.0. Runs of this release continue and replay with it::
 
     eta = min(1, gain / T),   c_i = min(JUMP, p_i (E_i - eta))
 
@@ -32,15 +34,22 @@ SILENCE = 3.0
 #: falls at most to the second factor, so one quick training does not end in being forgotten.
 _PERIOD_RISE = 4.0
 _PERIOD_FALL = 0.7
+#: Before 0.3.0, Fluffle called only these optional methods, and only if the strategy had ``asks``.
+_OF_ASKING = ("broadcast", "wants")
+
+
+def methods_before_0_3(methods: list[str], is_asking: bool) -> list[str]:
+    """Returns those of a strategy's optional methods that a run of these releases uses."""
+    return list(_OF_ASKING) if is_asking and set(_OF_ASKING) <= set(methods) else []
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class _Schedule:
     """The strategy's own numbers. A replay needs those of the run's start, whoever joins later."""
 
     #: How many clients can train at the same time, and how many deltas may be remembered.
     training: float
-    room: float
+    capacity: float
     gain: float = MAX_GAIN
     version: float = 0.0
     #: The sum of all eta.
@@ -68,41 +77,41 @@ def first_formula(state: State) -> State:
 
 class _Step(Memory):
     def __init__(self, state: State) -> None:
-        course = Course(*state[LIMITS].tolist())
-        self._course = replace(course, version=course.version + 1)
+        schedule = _Schedule(*state[LIMITS].tolist())
+        self._schedule = replace(schedule, version=schedule.version + 1)
         super().__init__(state)
         self.forget(self._silent())
 
     def following(self) -> State:
-        course = self._course
+        schedule = self._schedule
         terms: Terms = []
         if self.counting:
             delay, spread = self._delay()
-            course = self._after_lap(delay)
-            gain = min(course.gain, _GAIN_IN_STEP + _GAIN_BY_SPREAD * spread)
+            schedule = self._after_lap(delay)
+            gain = min(schedule.gain, _GAIN_IN_STEP + _GAIN_BY_SPREAD * spread)
             eta = min(1.0, gain / delay)
             terms = self._terms(eta)
-            course = replace(course, gain=gain, progress=course.progress + eta)
-        return self.moved_by(terms) | {LIMITS: np.array(astuple(course))}
+            schedule = replace(schedule, gain=gain, progress=schedule.progress + eta)
+        return self.moved_by(terms) | {LIMITS: np.array(astuple(schedule))}
 
     def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
-        course = self._course
+        schedule = self._schedule
         period = new.staleness + 1
         if (before := self.before.get(entry)) is not None:
-            gap = course.version - _timing(before).version
+            gap = schedule.version - _timing(before).version
             usual = _timing(before).period
             period = max(period, min(gap, _PERIOD_RISE * usual), _PERIOD_FALL * usual)
         last = super()._entry_for(entry, new)
-        timing = _Timing(course.version, course.progress, period)
+        timing = _Timing(schedule.version, schedule.progress, period)
         return replace(last, note=replace(last.note, timing=timing))
 
     def _silent(self) -> set[str]:
         # Clients that are chosen at random have gaps of this length, whatever their last gaps were.
-        usual = max(self._course.training, len(self.before)) / self.updates
+        usual = max(self._schedule.training, len(self.before)) / self.updates
         return {
             entry
             for entry, last in self.counting.items()
-            if self._course.version - _timing(last).version
+            if self._schedule.version - _timing(last).version
             > SILENCE * max(_timing(last).period, usual)
         }
 
@@ -112,34 +121,34 @@ class _Step(Memory):
         mean = math.fsum(share * delay for share, delay in delays)
         variance = math.fsum(share * (delay - mean) * (delay - mean) for share, delay in delays)
         # The first updates are fresh only because the run has just begun.
-        training = self._course.training
+        training = self._schedule.training
         unanswered = (1 - self.answered()) * training
-        at_first = min(unanswered / self.updates, training / self._course.version)
+        at_first = min(unanswered / self.updates, training / self._schedule.version)
         return max(mean, at_first), math.sqrt(variance) / mean
 
     def _delay_of(self, last: LastDelta) -> float:
         """Returns the number of versions for which a delta lags behind the model."""
         period = _timing(last).period
         # What c_i does not correct is half a period older than its staleness says.
-        uncorrected = max(0.0, 1 - JUMP / (self.share(last) * self._course.gain))
+        uncorrected = max(0.0, 1 - JUMP / (self.share(last) * self._schedule.gain))
         lag = last.note.staleness + 0.5 + uncorrected * (period - 1) / 2
         # Clients that answer at the same moment start from the same version. The first of their
         # updates are fresh, but all lead to the same point.
-        training = self._course.training
+        training = self._schedule.training
         idle = max(0.0, len(self.before) - training) / self.updates
         return max(lag, min(period - idle, training / self.updates))
 
-    def _after_lap(self, delay: float) -> Course:
-        """Returns the course, with a new gain if a training's time has passed since the last."""
-        course = self._course
+    def _after_lap(self, delay: float) -> _Schedule:
+        """Returns the schedule, with a new gain if a training's time has passed since the last."""
+        schedule = self._schedule
         newcomers = self.new.keys() - self.before.keys()
         if any(self.share(self._changed[entry]) > 0.5 for entry in newcomers):
             # The gain has followed the way to an optimum that most of the examples do not share.
-            return replace(course, gain=MAX_GAIN, lap_versions=1.0)
-        if course.lap_versions < delay:
-            return replace(course, lap_versions=course.lap_versions + 1)
-        gain = course.gain * self.trail.straightness(course.lap_versions)
-        return replace(course, gain=min(MAX_GAIN, max(MIN_GAIN, gain)), lap_versions=1.0)
+            return replace(schedule, gain=MAX_GAIN, lap_versions=1.0)
+        if schedule.lap_versions < delay:
+            return replace(schedule, lap_versions=schedule.lap_versions + 1)
+        gain = schedule.gain * self.trail.straightness(schedule.lap_versions)
+        return replace(schedule, gain=min(MAX_GAIN, max(MIN_GAIN, gain)), lap_versions=1.0)
 
     def _terms(self, eta: float) -> Terms:
         terms: Terms = []
@@ -151,7 +160,7 @@ class _Step(Memory):
                 terms += self.ahead(share * self.answered(), self.unusual[entry])
                 continue
             if entry in self.new and before is not None and before.tensors:
-                stood_in = self._course.progress - _timing(before).progress
+                stood_in = self._schedule.progress - _timing(before).progress
                 correction = min(JUMP, share * max(0.0, stood_in - eta))
                 terms += self.ahead(-correction, before)
                 factor += correction

@@ -11,10 +11,11 @@ trained (batch-norm statistics) are mixed in the same way.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar, Literal
 
 from fluffle.aggregator.strategies.base import State
-from fluffle.aggregator.strategies.operations import Plain, mix_into_buffer, next_version_in_blocks
+from fluffle.aggregator.strategies.operations import Plain, mix_into_buffer, server_step, sum_of
 from fluffle.aggregator.strategies.staleness import Staleness, StalenessParameters
 from fluffle.schemas import ClientUpdate, Experiment
 from fluffle.schemas.table import Fraction
@@ -36,7 +37,7 @@ class FedAsync(Plain):
 
     def step(self, state: State) -> State:
         """Make the next version: x <- sum"""
-        return next_version_in_blocks(state, lambda x, total: total)
+        return server_step(state, value=partial(sum_of, state))
 
 
 class FedAsyncParameters(StalenessParameters):

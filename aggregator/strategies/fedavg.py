@@ -24,12 +24,7 @@ from typing import ClassVar, Literal
 
 from fluffle.aggregator.strategies.base import State, Strategy, Summing
 from fluffle.aggregator.strategies.fedopt import FedOpt, WeightedParameters
-from fluffle.aggregator.strategies.operations import (
-    Plain,
-    add_all_to_buffer,
-    mean_of,
-    next_version_in_blocks,
-)
+from fluffle.aggregator.strategies.operations import Plain, add_all_to_buffer, server_step
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.staleness import Staleness, constant
 from fluffle.schemas import ClientUpdate, Experiment
@@ -55,7 +50,7 @@ class FedAvg(Plain, Summing):
 
     def step(self, state: State) -> State:
         """Make the next version: w <- sum / n"""
-        return next_version_in_blocks(state, lambda w, total: mean_of(state, w, total))
+        return server_step(state)
 
 
 class FedAvgParameters(WeightedParameters):

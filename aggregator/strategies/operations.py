@@ -20,7 +20,7 @@ from fluffle.aggregator.strategies.fold import (
     cast_like,
     writable,
 )
-from fluffle.aggregator.strategies.optimizers import ServerOptimizer
+from fluffle.aggregator.strategies.optimizers import ServerOptimizer, Sgd
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import FROZEN, Array, is_float
 
@@ -28,6 +28,7 @@ _MODEL = "model/"
 _SUM = "buffer/sum/"
 _EXACT = "buffer/exact/"
 _STALENESSES = "buffer/stalenesses"
+_WHOLE_STEP = Sgd(1.0)
 
 
 def with_model(weights: Tensors, optimizer: ServerOptimizer | None = None) -> State:
@@ -210,23 +211,6 @@ def next_version(state: State, formula: Callable[[str, Sum, Sum], Sum]) -> State
     return following
 
 
-def next_version_in_blocks(state: State, formula: Callable[[Sum, Sum], Sum]) -> State:
-    """As ``next_version``, for a ``formula(w, sum)`` that computes each number alone. The formula
-    gets flat blocks, so no tensor is copied.
-    """
-    following: State = {k: a for k, a in state.items() if k.startswith("server/")}
-    for key, model in model_of(state).items():
-        if is_exact(key, model):
-            following[_MODEL + key] = state.get(_EXACT + key, model)
-            continue
-        following[_MODEL + key] = new = np.empty(model.shape, model.dtype)
-        old, flat = model.reshape(-1), new.reshape(-1)
-        for part in blocks(model.size):
-            values = formula(old[part].astype(np.float64), sum_of(state, key, part))
-            flat[part] = cast_like(values, flat[part])
-    return following
-
-
 def mean_step(state: State, optimizer: ServerOptimizer, n: float) -> State:
     """Returns the next state after the optimizer's step along sum / n, where sum is the buffer's
     sum of deltas.
@@ -236,8 +220,8 @@ def mean_step(state: State, optimizer: ServerOptimizer, n: float) -> State:
 
 def server_step(
     state: State,
-    optimizer: ServerOptimizer,
-    delta: Callable[[str, slice], Sum],
+    optimizer: ServerOptimizer = _WHOLE_STEP,
+    delta: Callable[[str, slice], Sum] | None = None,
     value: Callable[[str, slice], Sum] | None = None,
     block: int | None = None,
     exact: Callable[[str], Array] | None = None,
@@ -246,9 +230,9 @@ def server_step(
 
     ``delta(key, part)`` returns the aggregated change of a slice of a ``trainable`` tensor,
     flat, in float64. ``value(key, part)`` returns the new values of a tensor that is not trained;
-    default: the updates' mean. ``exact(key)`` returns the new values of an integer or boolean
-    tensor. The step works in slices of ``block`` numbers, so that temporary arrays stay in the
-    cache.
+    default: the updates' mean. Without ``delta``, clients have sent weights, and ``value`` is for
+    all tensors. ``exact(key)`` returns the new values of an integer or boolean tensor. The step
+    works in slices of ``block`` numbers, so that temporary arrays stay in the cache.
     """
     following: State = {k: a for k, a in state.items() if k.startswith("server/")}
     for key, model in model_of(state).items():
@@ -261,7 +245,7 @@ def server_step(
         made[f"model/{key}"] = new = np.empty(model.shape, model.dtype)
         for part in blocks(model.size) if block is None else blocks(model.size, block):
             w = model.reshape(-1)[part].astype(np.float64)
-            if is_non_trainable(key):
+            if delta is None or is_non_trainable(key):
                 w = value(key, part) if value else mean_of(state, w, sum_of(state, key, part))
             else:
                 kept = {s: state[n].reshape(-1)[part].astype(np.float64) for s, n in names.items()}

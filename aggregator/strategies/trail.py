@@ -18,9 +18,9 @@ from fluffle.aggregator.strategies.fold import Sum
 from fluffle.aggregator.strategies.operations import is_non_trainable
 from fluffle.schemas import Tensors
 
-#: The sample has about this many values, but at least ``_FEWEST`` of each tensor.
+#: The sample has about this many values, but at least ``_MIN_VALUES`` of each tensor.
 WATCHED_VALUES = 1024
-_FEWEST = 4
+_MIN_VALUES = 4
 #: A prime. Its multiples reach all rows and columns of a tensor, whatever the tensor's shape is.
 _STRIDE = 2_147_483_647
 #: The cosine between two laps at which a gain stays the same.
@@ -109,7 +109,7 @@ def sample(tensors: Tensors, names: Iterable[str]) -> Sum:
     size. names: those of the model's tensors.
     """
     trained = sorted(name for name in names if not is_non_trainable(name) and tensors[name].size)
-    most = max(_FEWEST, WATCHED_VALUES // max(1, len(trained)))
+    most = max(_MIN_VALUES, WATCHED_VALUES // max(1, len(trained)))
     parts = [np.zeros(0)]
     for name in trained:
         tensor = tensors[name]

@@ -21,6 +21,7 @@ from fluffle.aggregator.coordinator.admission import restored
 from fluffle.aggregator.coordinator.lora_ranks import widened
 from fluffle.aggregator.coordinator.selection import client_order
 from fluffle.aggregator.ledger.archive import Place, read_kept
+from fluffle.aggregator.ledger.earlier import refuse_two_rules
 from fluffle.aggregator.ledger.facts.privacy import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
@@ -102,7 +103,7 @@ def replay(ledger: LedgerReader) -> ReplayResult:
             f"{ledger.folder} has no updates to replay. A run stores its updates only if "
             "it starts with aggregation.keep_updates = true"
         )
-    _refuse_two_rules(ledger, experiment)
+    refuse_two_rules(ledger, experiment)
     _refuse_two_strategies(ledger, experiment)
     done = ReplayResult()
     made_on = json.loads(ledger.meta["arithmetic"])
@@ -129,26 +130,6 @@ def _refuse_two_strategies(ledger: LedgerReader, experiment: Experiment) -> None
                 f"{name} was changed after version {following.since_version} or later, so one "
                 "strategy cannot recompute all versions. Verify the run without --replay."
             )
-
-
-def _refuse_two_rules(ledger: LedgerReader, experiment: Experiment) -> None:
-    """Raises: UserError if the run has versions of two kinds: first averages of weights (the
-    preview of 0.1.0), then averages of deltas (0.1.0).
-
-    Updates of the preview have empty ``norms``. This release always continues a run with the rule
-    of the run's first versions.
-    """
-    table = experiment.aggregation
-    concurrent = experiment.participation.mode == "concurrent"
-    if table.strategy != "fedavg" or not concurrent or getattr(table, "averages", None):
-        return
-    of_updates = "updates WHERE disposition = 'counted' AND version > 0 AND norms"
-    if ledger.count(f"{of_updates} = '{{}}'") and ledger.count(f"{of_updates} != '{{}}'"):
-        raise UserError(
-            f"the versions in {ledger.folder} cannot be recomputed: the preview of Fluffle 0.1.0 "
-            "started this run and averaged weights, and a later release continued it and averaged "
-            "deltas. To check only the run's record, run fluffle verify without --replay"
-        )
 
 
 def _replay(

@@ -35,6 +35,7 @@ from typing import Any
 
 import numpy as np
 
+from fluffle.aggregator.ledger.earlier import refuse_preview_noise
 from fluffle.aggregator.ledger.facts import distributed, sums
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.mechanisms.base import Sensitivity
@@ -174,12 +175,8 @@ def noise_of(meta: Mapping[str, str], again: bool = False) -> tuple[NoiseSource,
     again: whether the function must return the same noise as during the run, for a replay. Raises:
     UserError if the noise cannot be repeated.
     """
-    if "noise_key" in meta and again:
-        raise UserError(
-            "the versions of this private run cannot be recomputed: the preview of Fluffle 0.1.0 "
-            "started it, and generated the noise in another way. To check only the run's record, "
-            "run fluffle verify without --replay"
-        )
+    if again:
+        refuse_preview_noise(meta)
     column = _column(meta)
     if "noise_seed" in meta:
         return from_seed(bytes.fromhex(meta["noise_seed"])), column

@@ -1,0 +1,153 @@
+"""Continues and replays runs that earlier releases began. ``schema`` migrates their tables."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+
+from fluffle.aggregator.ledger.leftovers import RECORDED
+from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
+from fluffle.aggregator.ledger.record import read_environments
+from fluffle.aggregator.strategies.balanced import BalancedParameters
+from fluffle.plugins.code_files import hashes_of
+from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.provenance import FIRST_RELEASE, SECOND_RELEASE, DataDescription, Stage
+from fluffle.schemas.stored import began_earlier
+from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
+from fluffle.schemas.tables.device_tables import is_path
+
+_log = logging.getLogger(__name__)
+
+#: Keys of [aggregation] that ``fluffle.schemas.stored`` adds to the stored experiments of earlier
+#: releases.
+_RULES = ("averages", "byzantine_updates")
+#: The default strategies before 0.3.0, and of 0.3.0.
+_EARLIER_DEFAULTS = ("fedbuff", "paced")
+
+
+def aggregation_as_begun(
+    experiment: Experiment, stored: Experiment, is_earlier: bool
+) -> AggregationTable:
+    """Returns the experiment's ``[aggregation]`` with the defaults with which ``stored`` began."""
+    table = experiment.aggregation
+    before = stored.aggregation
+    if table.deadline_s is None and before.deadline_s == DEADLINE_S:
+        table = table.model_copy(update={"deadline_s": DEADLINE_S})
+    if before.strategy in _EARLIER_DEFAULTS and _names_no_strategy(experiment):
+        earlier = keys_of(before.strategy)
+        keys = table.model_dump(exclude_unset=True, include=set(earlier.model_fields))
+        return earlier.model_validate({**keys, "strategy": before.strategy})
+    if before.strategy != table.strategy:
+        return table
+    if isinstance(before, BalancedParameters) and "formula" not in table.model_fields_set:
+        table = table.model_copy(update={"formula": before.formula})
+    for key in _RULES:
+        value = getattr(before, key, None)
+        if value is not None and getattr(table, key, None) is None:
+            table = table.model_copy(update={key: value})
+    if getattr(table, "averages", None) == "deltas" and getattr(before, "averages", None) is None:
+        table = table.model_copy(update={"averages": None})  # the same rule
+    return _as_built_in_earlier(table, stored) if is_earlier else table
+
+
+def _names_no_strategy(experiment: Experiment) -> bool:
+    """With ``[secure_aggregation]``, the default cannot be told from a user's "paced"."""
+    table = experiment.aggregation
+    is_masked_default = experiment.secure_aggregation is not None and table.strategy == "paced"
+    return is_masked_default or "strategy" not in table.model_fields_set
+
+
+def _as_built_in_earlier(table: AggregationTable, stored: Experiment) -> AggregationTable:
+    """Before 0.3.0, the built-in experiment "mnist" set the staleness, and "seed" averaged deltas.
+    Returns the table without these changes of their files.
+    """
+    name = stored.experiment.name
+    before = stored.aggregation
+    was_polynomial = getattr(before, "staleness", None) == "polynomial"
+    if name == "mnist" and was_polynomial and "staleness" not in table.model_fields_set:
+        return table.model_copy(update={"staleness": "polynomial"})
+    was_deltas = getattr(before, "averages", None) is None
+    if name == "seed" and was_deltas and getattr(table, "averages", None):
+        return table.model_copy(update={"averages": None})
+    return table
+
+
+def log_device_paths(experiment: Experiment, stored: Experiment) -> None:
+    """The preview of 0.1.0 stored paths instead of the tables of ``[devices]``."""
+    for key in ("trace", "hardware"):
+        path = stored.devices and getattr(stored.devices, key)
+        if path and is_path(path) and experiment.devices and getattr(experiment.devices, key):
+            _log.info(
+                f"an earlier release of Fluffle stored only the path of devices.{key} ({path}), "
+                "not the contents of the file. The run continues with the present contents."
+            )
+
+
+def repeats_earlier_run(folder: Path) -> bool:
+    """Returns whether a new run repeats a simulation that a release before 0.3.0 has begun."""
+    for file in folder.glob(f"{RECORDED}/*/{LEDGER}"):
+        with closing(LedgerReader(file.parent)) as stopped:
+            return began_earlier(stopped.meta)
+    return False
+
+
+def unrecorded_stage(folder: Path, code: Path, meta: dict[str, str]) -> Stage:
+    """0.1.0 and 0.2.0 stored no stages, but copies of strategies, selections and triggers."""
+    copies = {file.name: file.read_bytes() for file in sorted(code.glob("*.py"))}
+    return Stage(code=hashes_of(copies), data=DataDescription(read_as=_release(folder, meta)))
+
+
+def _release(folder: Path, meta: dict[str, str]) -> str | None:
+    """Returns the earlier release that last trained this run; None for a later release."""
+    environments = read_environments(folder)
+    if not environments:
+        # The preview of 0.1.0 stored no environment. A replica has none until it first leads.
+        return None if "log" in meta else FIRST_RELEASE
+    release = environments[-1].get("packages", {}).get("fluffle")
+    return release if release in (FIRST_RELEASE, SECOND_RELEASE) else None
+
+
+def log_unrecorded(data: DataDescription) -> None:
+    """Log that a user's files cannot be compared with an ``unrecorded_stage``."""
+    _log.info(
+        "The folder has no complete record of this run's code and data, so changes cannot be "
+        "noticed. The run continues with the present files."
+    )
+    if data.read_as == FIRST_RELEASE and not (data.files or data.parts):
+        _log.warning(
+            "Release %s began this run. If separate workers use Fluffle's readers without "
+            'classes= and features=, add class_order="text" and, for tables, keep_index=True.',
+            FIRST_RELEASE,
+        )
+
+
+def refuse_two_rules(ledger: LedgerReader, experiment: Experiment) -> None:
+    """Raises: UserError if the run has versions of two kinds: first averages of weights (the
+    preview of 0.1.0), then averages of deltas (0.1.0).
+
+    Updates of the preview have empty ``norms``. This release always continues a run with the rule
+    of the run's first versions.
+    """
+    table = experiment.aggregation
+    concurrent = experiment.participation.mode == "concurrent"
+    if table.strategy != "fedavg" or not concurrent or getattr(table, "averages", None):
+        return
+    of_updates = "updates WHERE disposition = 'counted' AND version > 0 AND norms"
+    if ledger.count(f"{of_updates} = '{{}}'") and ledger.count(f"{of_updates} != '{{}}'"):
+        raise UserError(
+            f"the versions in {ledger.folder} cannot be recomputed: the preview of Fluffle 0.1.0 "
+            "started this run and averaged weights, and a later release continued it and averaged "
+            "deltas. To check only the run's record, run fluffle verify without --replay"
+        )
+
+
+def refuse_preview_noise(meta: Mapping[str, str]) -> None:
+    """Raises: UserError if a replay would need the noise of the preview of 0.1.0."""
+    if "noise_key" in meta:
+        raise UserError(
+            "the versions of this private run cannot be recomputed: the preview of Fluffle 0.1.0 "
+            "started it, and generated the noise in another way. To check only the run's record, "
+            "run fluffle verify without --replay"
+        )
