@@ -1,4 +1,8 @@
-"""Sends a run's best version to its sites, as ``schemas/best_version.py`` explains."""
+"""Sends a run's best version to its sites.
+
+The best version is known only after the last one was measured. So the leader then publishes the
+last version once more, with the best one beside it.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +13,8 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.broker import Envelope
 from fluffle.schemas import GlobalModel, Tensors, UserError
-from fluffle.schemas.best_version import BEST_FOLLOWS, BEST_TENSORS, BEST_VERSION
 from fluffle.schemas.codec import MAX_TENSORS
+from fluffle.schemas.headers import BEST_FOLLOWS, BEST_TENSORS, BEST_VERSION
 from fluffle.schemas.tensors import model_groups
 
 _log = logging.getLogger(__name__)

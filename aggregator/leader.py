@@ -77,21 +77,22 @@ from fluffle.schemas import (
     transforms,
 )
 from fluffle.schemas import progress as transfer
-from fluffle.schemas.best_version import BEST_FOLLOWS
 from fluffle.schemas.codec import MAX_TENSORS, one_line
-from fluffle.schemas.messages import MAX_STALENESS, FromWorker
-from fluffle.schemas.run_status import SITE_REPORTED_S, TRAINED_ON
-from fluffle.schemas.site_metrics import TAKES_SITE_METRICS, is_mean, yardstick_of
-from fluffle.schemas.stored import began_earlier
-from fluffle.schemas.studies import RATIONED
-from fluffle.schemas.tensors import spec
-from fluffle.schemas.verdicts import (
+from fluffle.schemas.headers import (
+    BEST_FOLLOWS,
     LOST_VERSION,
+    MAX_STALENESS,
+    RATIONED,
     RESUMED_FROM,
-    answered_header,
-    loss_text,
-    verdict_headers,
+    TAKES_SITE_METRICS,
+    TRAINED_ON,
 )
+from fluffle.schemas.messages import FromWorker
+from fluffle.schemas.run_status import SITE_REPORTED_S
+from fluffle.schemas.site_metrics import is_mean, yardstick_of
+from fluffle.schemas.stored import began_earlier
+from fluffle.schemas.tensors import spec
+from fluffle.schemas.verdicts import answered_header, loss_text, verdict_headers
 
 _log = logging.getLogger(__name__)
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from fluffle.plugins.task_code import file_name, is_in_file, plain_task_sha256, task_sha256
 from fluffle.schemas import Event, Experiment
-from fluffle.schemas.run_task import CHECKS_TASK, RunTask
+from fluffle.schemas.headers import CHECKS_TASK
+from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.studies import privacy_promises
 
 _log = logging.getLogger(__name__)

@@ -84,9 +84,9 @@ _LARGE_FOR_PREVIEW_BYTES = 16 * MIB
 #: The size of a part, if the broker accepts it. Longer parts need more memory everywhere.
 PART_BYTES = MIB
 #: The longest part that is accepted. Earlier releases send parts of this size.
-LONGEST_PART_BYTES = 4 * MIB
+MAX_PART_BYTES = 4 * MIB
 #: If a broker accepts only smaller messages than this, sending fails.
-LEAST_PART_BYTES = 64 * 1024
+MIN_PART_BYTES = 64 * 1024
 #: After a smaller message, returning free memory to the system is not worth its time.
 _TRIM_BYTES = 16 * MIB
 #: Time limits for missing parts, in seconds. The docstring above explains them.
@@ -129,7 +129,7 @@ class Parts:
     #: The place in a stream after which the parts begin.
     offset: int = 0
     #: The size of each part but the last. 0.4.0 does not name it.
-    length: int = LONGEST_PART_BYTES
+    length: int = MAX_PART_BYTES
 
     @classmethod
     def of(cls, headers: Mapping[str, int | str], prefix: str = "") -> Self | None:
@@ -139,7 +139,7 @@ class Parts:
         offset = headers.get(prefix + OFFSET, 0)
         if not isinstance(name, str) or not isinstance(size, int) or not isinstance(offset, int):
             return None
-        length = headers.get(prefix + LENGTH, LONGEST_PART_BYTES)
+        length = headers.get(prefix + LENGTH, MAX_PART_BYTES)
         if not isinstance(length, int) or min(size, length) <= 0 or offset < 0:
             return None
         return cls(name, size, offset, length)

@@ -30,9 +30,9 @@ from pydantic import ValidationError
 
 from fluffle.base.sizes import MIB
 from fluffle.schemas import formats
-from fluffle.schemas.auc_bins import AUC_BINS
 from fluffle.schemas.errors import DecodeError, NewerSchema
 from fluffle.schemas.facts import OPTIONAL
+from fluffle.schemas.headers import EVALUATION_FIELDS
 from fluffle.schemas.messages import TYPES, Message
 from fluffle.schemas.tables.columns import as_text
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
@@ -58,8 +58,8 @@ MAX_RANK = 8
 #: The largest length of ``data`` that fits into msgpack's bin32.
 MAX_DATA_BYTES = 2**32 - 1
 _ALIGN = 16
-#: Tensors follow the head. An update's optional facts and a site's bins travel in headers.
-_NOT_IN_HEAD = frozenset(("tensors", AUC_BINS, *OPTIONAL))
+#: Tensors follow the head. The other fields travel in headers.
+_NOT_IN_HEAD = frozenset(("tensors", *EVALUATION_FIELDS, *OPTIONAL))
 
 #: The bytes of a message, in any kind of buffer.
 Buffer = bytes | memoryview

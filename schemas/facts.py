@@ -14,9 +14,6 @@ from pydantic import ConfigDict, Field, ValidationError
 from fluffle.schemas.fields import Bytes, Count, ExampleCount, Metrics, Name, Seconds, Strict
 from fluffle.schemas.table import NonNegative
 
-#: The header with an update's optional facts, as JSON. It may have 512 characters.
-HEADER = "facts"
-
 
 class Origin(Strict):
     """Which training an update or a failure comes from. ``update_id`` is the turn's id.

@@ -32,7 +32,7 @@ class Received(Protocol):
 
     @property
     def headers(self) -> Mapping[str, int | str]:
-        """What earlier releases would refuse in the body."""
+        """The fields that travel outside the body."""
 
 
 class Letter(Strict):

@@ -5,16 +5,17 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from operator import index
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
-from pydantic import Field, FiniteFloat, SkipValidation
+from pydantic import Field, FiniteFloat, SkipValidation, ValidationError
 
-from fluffle.schemas.auc_bins import AUC_BINS, AucBins
+from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.errors import DecodeError
-from fluffle.schemas.facts import HEADER, Origin, UpdateFacts, from_json, to_json
+from fluffle.schemas.facts import Origin, UpdateFacts, from_json, to_json
 from fluffle.schemas.fields import (
     MAX_METRICS,
     Count,
@@ -26,6 +27,7 @@ from fluffle.schemas.fields import (
     Strict,
     Text,
 )
+from fluffle.schemas.headers import EVALUATION_FIELDS, FACTS
 from fluffle.schemas.masking import SEAL_BYTES, SIGNED_SEAL_BYTES, Member, set_digest
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.run_task import RunTask
@@ -37,7 +39,7 @@ from fluffle.schemas.tensors import Tensors
 StateName = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
 _STATE_NAMES = r"^([0-9a-f]{16})?(,([0-9a-f]{16})?)*$"
 Payload = Annotated[Tensors, SkipValidation]
-#: A submodel as ``schemas.submodel.packed`` writes it. Earlier releases refuse messages with one.
+#: A submodel as ``schemas.submodel.packed`` writes it.
 PackedSubmodel = Annotated[str, Field(max_length=MAX_CHARACTERS)]
 #: The largest number of steps or epochs in a turn.
 MAX_WORK = 2**31 - 1
@@ -46,10 +48,6 @@ Work = Annotated[int, Field(ge=1, le=MAX_WORK)]
 #: The turn that asks for version 0. Training starts with turn 1.
 INITIALISE = 0
 
-
-#: The header that tells sites the largest allowed staleness, if there is a limit. The limit is in a
-#: header and not in a field, because earlier releases refuse unknown fields.
-MAX_STALENESS = "max_staleness"
 
 #: Fields that are also AMQP headers, so that RabbitMQ's UI shows them.
 _SHOWN = ("version", "attempt", "client", "turn", "base_version", "worker", "kind")
@@ -115,7 +113,7 @@ class GlobalModel(Message):
     updates: Count = 0
     plan: Plan
     #: With ``plan.keeps_with_server``: the ``StateName`` from which each of the plan's sites
-    #: continues, separated by commas. Sites of 0.4.0 refuse this field.
+    #: continues, separated by commas.
     site_states: Annotated[str, Field(pattern=_STATE_NAMES, max_length=10_000)] | None = None
     tensors: Payload
 
@@ -247,12 +245,12 @@ class ClientUpdate(UpdateFacts, _WithKind):
         """See ``Message``. One header has the update's optional facts."""
         headers = super().headers()
         if optional := self.optional_facts():
-            headers[HEADER] = to_json(optional)
+            headers[FACTS] = to_json(optional)
         return headers
 
     def with_headers(self, headers: Mapping[str, int | str]) -> Self:
         """Returns this update with the optional facts in these headers."""
-        optional = from_json(headers.get(HEADER))
+        optional = from_json(headers.get(FACTS))
         return self.model_copy(update=optional) if optional else self
 
 
@@ -285,19 +283,24 @@ class Evaluation(Message):
     #: Whether the loss is not finite. If the loss is not finite, no training can continue from this
     #: version.
     diverged: Literal[True] | None = None
-    #: A site's scores, if its policy shares them. They travel in a header, which earlier releases
-    #: ignore.
+    #: A site's scores, if its policy shares them.
     auc_bins: AucBins | None = None
 
     def headers(self) -> dict[str, int | str]:
-        """See ``Message``. One header has a site's bins."""
-        bins = {AUC_BINS: self.auc_bins.model_dump_json()} if self.auc_bins else {}
-        return {**super().headers(), **bins}
+        """See ``Message``. Each of the ``EVALUATION_FIELDS`` has a header."""
+        headers = super().headers()
+        for name in EVALUATION_FIELDS:
+            if (value := getattr(self, name)) is not None:
+                headers[name] = value.model_dump_json()
+        return headers
 
     def with_headers(self, headers: Mapping[str, int | str]) -> Self:
-        """Returns this evaluation with the bins in these headers."""
-        bins = AucBins.from_json(headers.get(AUC_BINS))
-        return self.model_copy(update={AUC_BINS: bins}) if bins else self
+        """See ``Message``. Invalid headers are left out, because the metrics count without them."""
+        fields = {}
+        for name in EVALUATION_FIELDS.keys() & headers.keys():
+            with suppress(ValidationError):
+                fields[name] = EVALUATION_FIELDS[name].model_validate_json(str(headers[name]))
+        return self.model_copy(update=fields)
 
     @property
     def message_id(self) -> str:

@@ -38,7 +38,7 @@ class Plan(Table):
     asks: Asks | None = None
     #: Steps that clients apply to an update before they send it.
     update: Steps | None = None
-    #: ``transfer.bits``: see ``schemas.rounded_model``. Workers of 0.4.0 refuse this key.
+    #: ``transfer.bits``: see ``schemas.rounded_model``.
     bits: Literal[16, 8] | None = None
     #: Which weights are sent.
     weights: WeightsTable | None = None

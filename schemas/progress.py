@@ -6,7 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
-HEADER = "transfer"
+from fluffle.schemas.headers import TRANSFER
+
 _FORMAT = re.compile(r"(downloading|uploading) ([0-9]{1,2}|100) ([0-9]{1,12})")
 
 
@@ -21,12 +22,12 @@ class Progress(NamedTuple):
     @classmethod
     def of(cls, headers: Mapping[str, int | str]) -> Self | None:
         """Read an event's headers. Returns None if they describe no transfer."""
-        found = _FORMAT.fullmatch(str(headers.get(HEADER, "")))
+        found = _FORMAT.fullmatch(str(headers.get(TRANSFER, "")))
         return cls(found[1], int(found[2]), int(found[3])) if found else None
 
     def headers(self) -> dict[str, int | str]:
         """Returns the header that ``of`` reads."""
-        return {HEADER: f"{self.activity} {self.percent} {self.bytes_a_second}"}
+        return {TRANSFER: f"{self.activity} {self.percent} {self.bytes_a_second}"}
 
     def __str__(self) -> str:
         return f"{self.activity}, {self.percent} %, {self.bytes_a_second * 8 / 1e6:,.1f} Mbit/s"

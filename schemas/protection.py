@@ -1,7 +1,6 @@
 """The protection of a study: what its organiser promises, and whether a run protects as well.
 
-Settings and promises are TOML values by TABLE.KEY. Promises travel as headers, because earlier
-releases refuse unknown keys in a plan or a letter.
+Settings and promises are TOML values by TABLE.KEY. Promises travel as headers.
 """
 
 from __future__ import annotations

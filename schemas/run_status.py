@@ -17,9 +17,6 @@ from fluffle.schemas.fields import Count, Metrics, Seconds
 MAX_NAMED = 20
 #: The largest size of a glimpse.
 MAX_BYTES = 64 * 1024
-#: The header of an event that names the device on which a worker trains. It is not a field, because
-#: earlier releases refuse unknown fields.
-TRAINED_ON = "trained_on"
 #: A site reports its work every few seconds. The work is taken to go on for this time.
 SITE_REPORTED_S = 30.0
 

@@ -1,6 +1,4 @@
-"""Which task a run trains. Earlier releases refuse unknown keys in a plan, so this travels in the
-headers of the messages that have a plan.
-"""
+"""Which task a run trains. This travels in the headers of the messages that have a plan."""
 
 from __future__ import annotations
 
@@ -14,8 +12,6 @@ _EXPERIMENT = "experiment"
 _SHA256 = "task_sha256"
 _STUDY_SHA256 = "study_sha256"
 _PLAIN = "plain_task_sha256"
-#: A header of a site's event "joined". Sites of earlier releases check no task, and lack it.
-CHECKS_TASK = "checks_task"
 
 
 @dataclass(frozen=True)

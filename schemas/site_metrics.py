@@ -9,9 +9,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 
-#: A header of models. It tells sites that the aggregator takes their metrics; earlier releases
-#: would reject them.
-TAKES_SITE_METRICS = "takes_site_metrics"
 #: The beginnings of ``worker``.
 ONE_SITE = "site:"
 MEAN = "sites:"

@@ -46,8 +46,6 @@ State = Literal["waiting", "approved", "rejected", "withdrawn"]
 #: How the reason begins with which a site of any release declines a run after a withdrawal.
 WITHDRAWN = "the site has withdrawn "
 REJECTED = "the site has rejected "
-#: A header of an update: an approval or a privacy budget limits how many more its site may send.
-RATIONED = "rationed"
 COLUMNS_KEY = "task.columns"
 _COLUMNS: TypeAdapter[Columns] = TypeAdapter(Columns)
 PACKAGE_LIST = TypeAdapter(tuple[str, ...])

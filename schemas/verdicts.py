@@ -16,10 +16,6 @@ from collections.abc import Collection, Mapping, Sequence
 COUNTED = "counted"
 #: Its value has a "1" or a "0" for each of the plan's sites, of which there are at most 500.
 ANSWERED = "answered"
-#: The version with which a restarted aggregator began. Newer ones of its predecessors are lost.
-RESUMED_FROM = "resumed_from"
-#: In a site's event ``joined``: the newest of these lost versions that the site has received.
-LOST_VERSION = "lost_version"
 #: The headers have room for about this many entries.
 MAX_VERDICTS = 200
 _NAMES = [f"verdicts.{number}" for number in range(10)]

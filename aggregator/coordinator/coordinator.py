@@ -120,12 +120,8 @@ from fluffle.aggregator.coordinator.timers import QUIET_S, Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.selections.base import Selection
 from fluffle.aggregator.strategies.base import Strategy, asks_of, broadcast_of, listener_of
-from fluffle.aggregator.strategies.extras import (
-    is_built_in,
-    needs_new_workers,
-    takes_any_extras,
-    uses_time,
-)
+from fluffle.aggregator.strategies.earlier import needs_new_workers
+from fluffle.aggregator.strategies.extras import is_built_in, takes_any_extras, uses_time
 from fluffle.aggregator.triggers.base import Trigger
 from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.base.saved import saved

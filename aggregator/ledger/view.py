@@ -245,11 +245,6 @@ def measured_on(ledger: LedgerReader, now: Facts) -> str:
     return OF_SITES if newest and is_mean(newest[0][0]) else OF_GLOBAL
 
 
-def began_with_given_weights(ledger: LedgerReader) -> bool:
-    """Returns whether version 0 came from the user, and not from a worker's update."""
-    return not ledger.count("updates WHERE turn = 0")
-
-
 def work_since(ledger: LedgerReader, before: Facts | None) -> dict[str, Work]:
     """Returns the work of each worker since the time of ``before``, by the worker's name."""
     rows = ledger.query(

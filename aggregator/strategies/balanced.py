@@ -40,7 +40,7 @@ from fluffle.aggregator.strategies.operations import Plain, with_model
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.paced import PacedKeys
 from fluffle.aggregator.strategies.staleness import constant
-from fluffle.aggregator.strategies.trail import Trail
+from fluffle.aggregator.strategies.trajectory import Trajectory
 from fluffle.base.sizes import MB, human_bytes
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
 from fluffle.schemas.table import Positive
@@ -57,7 +57,7 @@ def _next_version(state: State, waiting: int) -> State:
         return memory.moved_by([])
     delay = _delay(memory)
     idle = min(waiting, max(0, len(memory.counting) - memory.training)) / memory.training
-    gain = math.sqrt(1 + idle) + _gain_of_path(memory.trail, delay)
+    gain = math.sqrt(1 + idle) + _gain_of_path(memory.trajectory, delay)
     eta = min(1.0, gain / delay)
     # The shares are too large until all clients have answered.
     weight_of_news = memory.answered() / 2 + idle
@@ -74,7 +74,7 @@ def _delay(memory: Memory) -> float:
     """Returns T. In a mean of roots, a few very slow clients do not slow down the others."""
     roots = []
     for last in memory.counting.values():
-        staleness = last.note.staleness
+        staleness = last.facts.staleness
         # A delta is used until its client answers again. The wait for a turn does not count: it
         # is random, and such a delay only smooths the mean.
         period = max(staleness + 1, min(len(memory.counting), memory.training) / memory.updates)
@@ -86,8 +86,8 @@ def _delay(memory: Memory) -> float:
     return root * root
 
 
-def _gain_of_path(trail: Trail, delay: float) -> float:
-    cosine = trail.cosine(delay)
+def _gain_of_path(trajectory: Trajectory, delay: float) -> float:
+    cosine = trajectory.cosine(delay)
     if cosine is None:  # the path is too short to tell
         return 1.0
     return 2 * max(0.0, cosine * cosine * cosine)
@@ -111,7 +111,7 @@ class Balanced(Plain):
             return self.otherwise.init(weights)
         capacity = self.max_cache_bytes // _entry_bytes(weights)
         limits = np.array([self.training, capacity], np.float64)
-        return {**with_model(weights), **Trail.starting_at(weights).state, LIMITS: limits}
+        return {**with_model(weights), **Trajectory.starting_at(weights).state, LIMITS: limits}
 
     def obstacle(self, weights: Tensors) -> str | None:
         """Returns why a run with this model cannot remember its deltas; None if it can."""

@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluffle.aggregator.strategies.base import State
+from fluffle.aggregator.strategies.base import State, Strategy
+from fluffle.aggregator.strategies.extras import methods_of
 from fluffle.aggregator.strategies.last_deltas import LastDelta, NewDelta
 from fluffle.aggregator.strategies.memory import LIMITS, Memory, Terms
 
@@ -36,6 +37,14 @@ _PERIOD_RISE = 4.0
 _PERIOD_FALL = 0.7
 #: Before 0.3.0, Fluffle called only these optional methods, and only if the strategy had ``asks``.
 _OF_ASKING = ("broadcast", "wants")
+
+
+def needs_new_workers(strategy: Strategy) -> bool:
+    """Returns whether the strategy exchanges something in a way that 0.2.0 did not have."""
+    methods = set(methods_of(strategy)) - {"due_at"}
+    if hasattr(strategy, "asks"):
+        methods -= set(_OF_ASKING)
+    return bool(methods)
 
 
 def methods_before_0_3(methods: list[str], is_asking: bool) -> list[str]:
@@ -67,7 +76,7 @@ class _Timing(NamedTuple):
 
 
 def _timing(last: LastDelta) -> _Timing:
-    return _Timing(*last.note.timing)
+    return _Timing(*last.facts.timing)
 
 
 def first_formula(state: State) -> State:
@@ -103,7 +112,7 @@ class _Step(Memory):
             period = max(period, min(gap, _PERIOD_RISE * usual), _PERIOD_FALL * usual)
         last = super()._entry_for(entry, new)
         timing = _Timing(schedule.version, schedule.progress, period)
-        return replace(last, note=replace(last.note, timing=timing))
+        return replace(last, facts=replace(last.facts, timing=timing))
 
     def _silent(self) -> set[str]:
         # Clients that are chosen at random have gaps of this length, whatever their last gaps were.
@@ -131,7 +140,7 @@ class _Step(Memory):
         period = _timing(last).period
         # What c_i does not correct is half a period older than its staleness says.
         uncorrected = max(0.0, 1 - JUMP / (self.share(last) * self._schedule.gain))
-        lag = last.note.staleness + 0.5 + uncorrected * (period - 1) / 2
+        lag = last.facts.staleness + 0.5 + uncorrected * (period - 1) / 2
         # Clients that answer at the same moment start from the same version. The first of their
         # updates are fresh, but all lead to the same point.
         training = self._schedule.training
@@ -147,7 +156,7 @@ class _Step(Memory):
             return replace(schedule, gain=MAX_GAIN, lap_versions=1.0)
         if schedule.lap_versions < delay:
             return replace(schedule, lap_versions=schedule.lap_versions + 1)
-        gain = schedule.gain * self.trail.straightness(schedule.lap_versions)
+        gain = schedule.gain * self.trajectory.straightness(schedule.lap_versions)
         return replace(schedule, gain=min(MAX_GAIN, max(MIN_GAIN, gain)), lap_versions=1.0)
 
     def _terms(self, eta: float) -> Terms:

@@ -73,14 +73,6 @@ def _takes(method: Any, count: int) -> bool:
     return True
 
 
-def needs_new_workers(strategy: Strategy) -> bool:
-    """Returns whether the strategy exchanges something in a way that 0.2.0 did not have."""
-    methods = set(methods_of(strategy)) - {"due_at"}
-    if hasattr(strategy, "asks"):  # such a strategy could have these methods in 0.2.0
-        methods -= {"broadcast", "wants"}
-    return bool(methods)
-
-
 def is_built_in(experiment: Experiment) -> bool:
     """Returns whether the experiment's strategy comes with Fluffle."""
     return type(experiment.aggregation).__module__.startswith(f"{__package__}.")

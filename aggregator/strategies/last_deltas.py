@@ -1,6 +1,6 @@
 """What the strategy ``balanced`` remembers of each client, and where a state has it.
 
-cache/<entry>/…       the client's last update, with its ``Note`` and two samples
+cache/<entry>/…       the client's last update, with its ``DeltaFacts`` and two samples
 buffer/new/<entry>/…  the mean of the client's updates in the open buffer
 server/gone/<entry>   a site that has left the run, until the next version forgets it
 
@@ -18,7 +18,7 @@ import numpy as np
 from fluffle.aggregator.strategies.base import State
 from fluffle.aggregator.strategies.fold import Sum, cast_like
 from fluffle.aggregator.strategies.operations import entry_of, is_exact
-from fluffle.aggregator.strategies.trail import WATCHED_VALUES
+from fluffle.aggregator.strategies.trajectory import WATCHED_VALUES
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.schemas.tensors import model_groups
 
@@ -28,13 +28,13 @@ SAMPLE_BYTES = 2 * 8 * WATCHED_VALUES
 _CACHE = "cache/"
 _NEW = "buffer/new/"
 _GONE = "server/gone/"
-_NOTE = "note"
+_FACTS = "note"
 _DELTA = "sample"
 _BASE = "base"
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class DeltaFacts:
     """The facts of a client's last update."""
 
     #: 0 if the client is forgotten.
@@ -50,7 +50,7 @@ class Note:
 class LastDelta:
     """A client's entry. Without tensors, the entry does not move the model."""
 
-    note: Note
+    facts: DeltaFacts
     tensors: Tensors = field(default_factory=dict)
     #: Samples of the delta, and of the version from which the client trained.
     sample: Sum = field(default_factory=lambda: np.zeros(0))
@@ -58,9 +58,9 @@ class LastDelta:
 
     def state(self, entry: str) -> State:
         """Returns the entry as arrays of a strategy's state."""
-        note = self.note
-        numbers = np.array([note.examples, note.staleness, *note.timing, note.length])
-        arrays = {_NOTE: numbers, _DELTA: self.sample, _BASE: self.base}
+        facts = self.facts
+        numbers = np.array([facts.examples, facts.staleness, *facts.timing, facts.length])
+        arrays = {_FACTS: numbers, _DELTA: self.sample, _BASE: self.base}
         return {f"{_CACHE}{entry}/{key}": a for key, a in (self.tensors | arrays).items()}
 
 
@@ -78,11 +78,11 @@ def last_deltas(state: State) -> dict[str, LastDelta]:
     """Returns the entries of all clients that have counted."""
     found = {}
     for entry, arrays in _by_entry(state, _CACHE).items():
-        examples, staleness, *timing, length = arrays.pop(_NOTE).tolist()
-        note = Note(examples, staleness, length, tuple(timing))
+        examples, staleness, *timing, length = arrays.pop(_FACTS).tolist()
+        facts = DeltaFacts(examples, staleness, length, tuple(timing))
         sample = np.asarray(arrays.pop(_DELTA), np.float64)
         base = np.asarray(arrays.pop(_BASE), np.float64)
-        found[entry] = LastDelta(note, arrays, sample, base)
+        found[entry] = LastDelta(facts, arrays, sample, base)
     return found
 
 
@@ -103,7 +103,7 @@ def with_entries(state: State, changed: dict[str, LastDelta]) -> State:
 def add_new(state: State, update: ClientUpdate, staleness: int) -> State:
     """Add an update to the open buffer. Integers and booleans come from the newest update."""
     prefix = f"{_NEW}{entry_of(update.client)}/"
-    updates = 1.0 + (float(state[prefix + _NOTE][-1]) if prefix + _NOTE in state else 0.0)
+    updates = 1.0 + (float(state[prefix + _FACTS][-1]) if prefix + _FACTS in state else 0.0)
     for key, array in model_groups(update.tensors).items():
         if updates == 1 or is_exact(key, array):
             state[prefix + key] = array.copy()  # a view would keep the whole message in memory
@@ -111,7 +111,7 @@ def add_new(state: State, update: ClientUpdate, staleness: int) -> State:
             mean = np.asarray(state[prefix + key], np.float64)
             change = np.asarray(array, np.float64) - mean
             state[prefix + key] = cast_like(mean + change / updates, array)
-    state[prefix + _NOTE] = np.array([update.examples, staleness, updates], np.float64)
+    state[prefix + _FACTS] = np.array([update.examples, staleness, updates], np.float64)
     return state
 
 
@@ -119,7 +119,7 @@ def new_deltas(state: State) -> dict[str, NewDelta]:
     """Returns what each client has in the open buffer."""
     found = {}
     for entry, arrays in _by_entry(state, _NEW).items():
-        examples, staleness, updates = arrays.pop(_NOTE).tolist()
+        examples, staleness, updates = arrays.pop(_FACTS).tolist()
         found[entry] = NewDelta(arrays, examples, staleness, updates)
     return found
 

@@ -16,9 +16,9 @@ import numpy as np
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.fold import Sum, add_all_scaled, squared_norm
 from fluffle.aggregator.strategies.last_deltas import (
+    DeltaFacts,
     LastDelta,
     NewDelta,
-    Note,
     last_deltas,
     new_deltas,
     take_gone,
@@ -26,7 +26,7 @@ from fluffle.aggregator.strategies.last_deltas import (
 )
 from fluffle.aggregator.strategies.operations import is_non_trainable, server_step
 from fluffle.aggregator.strategies.optimizers import Sgd
-from fluffle.aggregator.strategies.trail import Trail, part_ahead, sample
+from fluffle.aggregator.strategies.trajectory import Trajectory, part_ahead, sample
 from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array
 
@@ -48,7 +48,7 @@ class Memory:
         self.training = float(state[LIMITS][0])
         self._capacity = int(state[LIMITS][1])
         self._model = model_of(state)
-        self.trail = Trail.of(state).ending_at(self._model)
+        self.trajectory = Trajectory.of(state).ending_at(self._model)
         #: The entries of the last version.
         self.before = last_deltas(state)
         new = new_deltas(state)
@@ -63,14 +63,14 @@ class Memory:
         """Leave these clients out until they answer again."""
         for entry, last in self._with_examples().items():
             if entry in entries:
-                self._changed[entry] = LastDelta(replace(last.note, examples=0.0))
+                self._changed[entry] = LastDelta(replace(last.facts, examples=0.0))
         #: The entries that count in the next version.
         self.counting = self._with_examples()
-        self._examples = math.fsum(last.note.examples for last in self.counting.values())
+        self._examples = math.fsum(last.facts.examples for last in self.counting.values())
 
     def share(self, last: LastDelta) -> float:
         """Returns the client's share of the examples."""
-        return last.note.examples / self._examples
+        return last.facts.examples / self._examples
 
     def answered(self) -> float:
         """Returns the part of the first trainings that have ended."""
@@ -80,7 +80,7 @@ class Memory:
         """Returns the part of a delta that is still ahead, with this factor."""
         if not factor or last is None or not last.tensors:
             return []
-        factor *= part_ahead(last.sample, self.trail.points[-1] - last.base)
+        factor *= part_ahead(last.sample, self.trajectory.points[-1] - last.base)
         return [(factor, last.tensors)] if factor else []
 
     def moved_by(self, terms: Terms) -> State:
@@ -95,18 +95,18 @@ class Memory:
             exact=heaviest.__getitem__,
         )
         # Sites that have joined can make the entries too many. Those with the fewest examples go.
-        by_size = sorted(self.counting, key=lambda entry: -self.counting[entry].note.examples)
+        by_size = sorted(self.counting, key=lambda entry: -self.counting[entry].facts.examples)
         self.forget(by_size[self._capacity :])
-        trail = self.trail.continued_to(model_of(state))
+        trajectory = self.trajectory.continued_to(model_of(state))
         entries = with_entries(self._state, self._changed)
-        return {**state, **entries, **trail.state, LIMITS: self._state[LIMITS]}
+        return {**state, **entries, **trajectory.state, LIMITS: self._state[LIMITS]}
 
     def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
         trained = (a for key, a in sorted(new.tensors.items()) if not is_non_trainable(key))
         length = math.sqrt(math.fsum(map(squared_norm, trained)))
-        note = Note(new.examples, new.staleness, length)
-        base = self.trail.points[-1] - self.trail.way_since(new.staleness)
-        return LastDelta(note, new.tensors, sample(new.tensors, self._model), base)
+        facts = DeltaFacts(new.examples, new.staleness, length)
+        base = self.trajectory.points[-1] - self.trajectory.change_since(new.staleness)
+        return LastDelta(facts, new.tensors, sample(new.tensors, self._model), base)
 
     def _set_unusual_aside(self) -> dict[str, LastDelta]:
         """Returns the new deltas that are too long to be remembered. Their clients keep their
@@ -116,11 +116,11 @@ class Memory:
         unusual = {
             entry: last
             for entry, last in self._changed.items()
-            if last.note.length > UNUSUAL * self._expected_length(entry, counting)
+            if last.facts.length > UNUSUAL * self._expected_length(entry, counting)
         }
         for entry, last in unusual.items():
-            earlier = self.before.get(entry, LastDelta(last.note))
-            self._changed[entry] = replace(earlier, note=last.note)
+            earlier = self.before.get(entry, LastDelta(last.facts))
+            self._changed[entry] = replace(earlier, facts=last.facts)
         return unusual
 
     def _expected_length(self, entry: str, counting: dict[str, LastDelta]) -> float:
@@ -128,10 +128,10 @@ class Memory:
         client with more examples takes more steps, so its first delta may be longer.
         """
         if entry in self.before:
-            return self.before[entry].note.length
-        own = counting[entry].note
+            return self.before[entry].facts.length
+        own = counting[entry].facts
         others = [
-            other.note.length * max(1.0, own.examples / other.note.examples)
+            other.facts.length * max(1.0, own.examples / other.facts.examples)
             for name, other in counting.items()
             if name != entry
         ]
@@ -139,13 +139,13 @@ class Memory:
 
     def _with_examples(self) -> dict[str, LastDelta]:
         entries = sorted((self.before | self._changed).items())
-        return {entry: last for entry, last in entries if last.note.examples}
+        return {entry: last for entry, last in entries if last.facts.examples}
 
     def _value_shares(self) -> Terms:
         """Returns the terms for the values that are not trained."""
         known = [last for last in self.counting.values() if last.tensors]
-        total = math.fsum(last.note.examples for last in known)
-        shares = [(last.note.examples / total, last.tensors) for last in known]
+        total = math.fsum(last.facts.examples for last in known)
+        shares = [(last.facts.examples / total, last.tensors) for last in known]
         return shares or [(1.0, self._model)]
 
 

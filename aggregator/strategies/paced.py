@@ -47,7 +47,7 @@ from fluffle.aggregator.strategies.operations import (
 )
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.staleness import constant
-from fluffle.aggregator.strategies.trail import Trail, part_ahead, sample
+from fluffle.aggregator.strategies.trajectory import Trajectory, part_ahead, sample
 from fluffle.schemas import ClientUpdate, Experiment, Tensors
 
 #: A gain of 1 moves the model as fast as synchronous rounds do.
@@ -94,20 +94,21 @@ class Paced(Plain, Summing):
     def init(self, weights: Tensors) -> State:
         """Returns the state at version 0."""
         pace = Pace(gain=self._max_gain, updates=float(self.quorum))
-        trail = Trail.starting_at(weights)
-        return {**with_model(weights), **trail.state, _PACE: np.array(astuple(pace))}
+        trajectory = Trajectory.starting_at(weights)
+        return {**with_model(weights), **trajectory.state, _PACE: np.array(astuple(pace))}
 
     def accept_all(self, state: State, updates: Sequence[tuple[ClientUpdate, int]]) -> State:
         """Add the updates to the buffer: sum += w a Delta"""
         pace = Pace(*state[_PACE].tolist())
-        trail = Trail.of(state)
+        trajectory = Trajectory.of(state)
         names = model_of(state).keys()
         rows = []
         for update, staleness in updates:
             weight = self.share(pace, staleness) * (update.examples if self.sees_updates else 1)
             ahead = 1.0
             if self.sees_updates and staleness:
-                ahead = part_ahead(sample(update.tensors, names), trail.way_since(staleness))
+                change = trajectory.change_since(staleness)
+                ahead = part_ahead(sample(update.tensors, names), change)
             rows.append((weight * ahead, weight, update.tensors))
         note_stalenesses(state, [staleness for _, staleness in updates])
         return add_all_to_buffer(state, rows)
@@ -122,9 +123,9 @@ class Paced(Plain, Summing):
         timed_share = len(timed) / len(stalenesses)
         delay = timed_share * pace.staleness + (1 - timed_share) * self._full_staleness(pace)
 
-        trail = Trail.of(state)
+        trajectory = Trajectory.of(state)
         if pace.lap_versions >= delay + 0.5:
-            gain = pace.gain * trail.straightness(pace.lap_versions)
+            gain = pace.gain * trajectory.straightness(pace.lap_versions)
             pace = replace(pace, gain=min(self._max_gain, max(MIN_GAIN, gain)), lap_versions=0.0)
 
         divisor = weight
@@ -132,8 +133,8 @@ class Paced(Plain, Summing):
             divisor = max(weight, pace.weight * (delay + 0.5 + 1 / pace.updates) / pace.gain)
         following = mean_step(state, Sgd(1.0), divisor or 1.0)
         pace = replace(pace, version=pace.version + 1, lap_versions=pace.lap_versions + 1)
-        trail = trail.continued_to(model_of(following))
-        return {**following, **trail.state, _PACE: np.array(astuple(pace))}
+        trajectory = trajectory.continued_to(model_of(following))
+        return {**following, **trajectory.state, _PACE: np.array(astuple(pace))}
 
     @property
     def _max_gain(self) -> float:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from fluffle.broker.errors import LeadershipLost
-from fluffle.broker.parts import LEAST_PART_BYTES
+from fluffle.broker.parts import MIN_PART_BYTES
 from fluffle.broker.rabbitmq.board import Board
 from fluffle.broker.rabbitmq.caretaker import Caretaker, Declarations
 from fluffle.broker.rabbitmq.consumer import Consumer
@@ -118,9 +118,9 @@ class RabbitMQAggregatorPort(Port):
         with self._changed:
             self._check_lead()
         route = self._topology.assignments.route
-        short = [turn for turn in envelopes if turn.bulk <= LEAST_PART_BYTES]
+        short = [turn for turn in envelopes if turn.bulk <= MIN_PART_BYTES]
         self._publisher.post(route, short, expires_s)
-        for turn in (turn for turn in envelopes if turn.bulk > LEAST_PART_BYTES):
+        for turn in (turn for turn in envelopes if turn.bulk > MIN_PART_BYTES):
             publish = partial(self._assign_confirmed, turn, expires_s)
             if not self._publisher.whole(turn.size, publish):
                 notice = self._turn_parts.put(turn).notice(turn)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from pika.channel import Channel
 
-from fluffle.broker.parts import LONGEST_PART_BYTES, MISSING_S, NAME, ReceivedParts
+from fluffle.broker.parts import MAX_PART_BYTES, MISSING_S, NAME, ReceivedParts
 from fluffle.broker.rabbitmq.connection import Link
 from fluffle.broker.rabbitmq.consumer import Consumer
 from fluffle.broker.transport import Envelope
@@ -32,7 +32,7 @@ class Download(Consumer):
             link,
             lambda _channel: stream,
             _AT_ONCE,
-            largest=LONGEST_PART_BYTES,
+            largest=MAX_PART_BYTES,
             on_message=self._got,
         )
         self.received = received

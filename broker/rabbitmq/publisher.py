@@ -23,7 +23,7 @@ from pika.spec import Basic, BasicProperties
 
 from fluffle.base.sizes import human_bytes
 from fluffle.broker.errors import MessageTooLarge, Recalled
-from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, TRIAL, Parts
+from fluffle.broker.parts import MIN_PART_BYTES, PART_BYTES, TRIAL, Parts
 from fluffle.broker.rabbitmq.connection import Backoff, Link
 from fluffle.broker.rabbitmq.envelopes import properties
 from fluffle.broker.rabbitmq.robust_channel import Declares, RobustChannel
@@ -222,12 +222,12 @@ class Publisher(RobustChannel):
         """Returns whether a message of this size must be sent in parts. The answer depends on the
         broker's limit, which is known only after the broker has refused a message.
         """
-        return LEAST_PART_BYTES <= self.limit < size <= MAX_BODY_BYTES
+        return MIN_PART_BYTES <= self.limit < size <= MAX_BODY_BYTES
 
     def parts_for(self, size: int, longest: int = PART_BYTES) -> Parts:
         """Describe new parts. Raises: MessageTooLarge if the broker accepts no useful ones."""
-        if self.limit < LEAST_PART_BYTES:
-            raise _too_large(LEAST_PART_BYTES, self.limit)
+        if self.limit < MIN_PART_BYTES:
+            raise _too_large(MIN_PART_BYTES, self.limit)
         # A lost connection costs a part, which should be a small share of the message.
         return Parts.anew(size, min(max(size // 16, PART_BYTES // 2), longest, self.limit))
 

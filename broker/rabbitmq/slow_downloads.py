@@ -17,7 +17,7 @@ from fluffle.broker.parts import NAME, PLACE, Parts, ReceivedParts
 from fluffle.broker.rabbitmq.parts_stream import PartsStream
 from fluffle.broker.transport import Envelope
 
-#: The type of a position. It travels with the events, and earlier releases ignore it.
+#: The type of a position. It travels with the events.
 POSITION = "position"
 #: A position holds for this time, in seconds. After a longer outage, a newer model is worth more.
 _HOLDS_S = 1800.0

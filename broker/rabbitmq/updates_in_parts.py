@@ -21,7 +21,7 @@ from pika.exceptions import ChannelClosedByBroker
 from fluffle.base.sizes import human_bytes
 from fluffle.broker.parts import (
     FORGOTTEN_S,
-    LONGEST_PART_BYTES,
+    MAX_PART_BYTES,
     MISSING_S,
     PART,
     InFile,
@@ -77,7 +77,7 @@ class PartsConsumer(Consumer):
         self._parts = topology.parts
         self._declaration = OptionalQueue(self._parts)
         super().__init__(
-            link, self._declare, _ANY_NUMBER, largest=LONGEST_PART_BYTES, declares=self._declaration
+            link, self._declare, _ANY_NUMBER, largest=MAX_PART_BYTES, declares=self._declaration
         )
         self._ahead = 0  # do not subscribe before ``begin``
 

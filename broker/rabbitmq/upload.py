@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from fluffle.broker.meter import Meter
-from fluffle.broker.parts import LEAST_PART_BYTES, PART_BYTES, STOOD_STILL_S, Parts
+from fluffle.broker.parts import MIN_PART_BYTES, PART_BYTES, STOOD_STILL_S, Parts
 from fluffle.broker.rabbitmq.publisher import Publisher
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Envelope
@@ -35,7 +35,7 @@ class Upload:
                     return
             except _StoodStill:
                 # With a slow network or a speed limit, a few parts may have needed all that time.
-                longest = max(longest // 4, LEAST_PART_BYTES)
+                longest = max(longest // 4, MIN_PART_BYTES)
                 self._publisher.link.inform("an upload has stood still for long, and starts again")
             self.meter = Meter("uploading", self._update.size)
             self._moved_at = None

@@ -8,7 +8,7 @@ import pytest
 
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.paced import MAX_GAIN, MAX_GAIN_UNSEEN, Paced
-from fluffle.aggregator.strategies.trail import WATCHED_VALUES
+from fluffle.aggregator.strategies.trajectory import WATCHED_VALUES
 
 KEY = "trainable/0"
 

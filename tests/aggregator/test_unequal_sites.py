@@ -13,7 +13,8 @@ from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay
 from fluffle.monitor.participation import participation_warnings
 from fluffle.schemas import UserError
-from fluffle.schemas.studies import RATIONED, WITHDRAWN
+from fluffle.schemas.headers import RATIONED
+from fluffle.schemas.studies import WITHDRAWN
 from tests.aggregator.scripted_sites import SiteFederation
 
 

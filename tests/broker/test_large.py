@@ -12,7 +12,7 @@ import pytest
 from fluffle.base.sizes import MIB
 from fluffle.broker import Envelope
 from fluffle.broker.admin.permissions import of_aggregator
-from fluffle.broker.parts import LARGE_BYTES, LONGEST_PART_BYTES, Parts
+from fluffle.broker.parts import LARGE_BYTES, MAX_PART_BYTES, Parts
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import ClientUpdate, RunStamp
 from tests.broker.conftest import PATIENCE_S, STARTED
@@ -60,7 +60,7 @@ def test_no_process_copies_a_whole_message(ready_for_parts, model):
 
 def test_the_long_parts_of_earlier_releases_arrive(rabbit, ready_for_parts):
     leader, worker = ready_for_parts
-    update = update_of(2 * LONGEST_PART_BYTES)
+    update = update_of(2 * MAX_PART_BYTES)
     parts = Parts.anew(update.size, 4 * MIB)
     worker._publisher.publish(rabbit.topology.parts.route, parts.cut(update))
     worker._submit(parts.notice(update))

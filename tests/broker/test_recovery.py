@@ -312,7 +312,7 @@ def test_a_killed_broker_that_comes_back_has_lost_nothing(
 def test_a_message_that_no_parts_can_carry_is_refused_with_the_setting_that_helps(
     fragile, ports, update, model, federation, monkeypatch
 ):
-    monkeypatch.setattr("fluffle.broker.rabbitmq.publisher.LEAST_PART_BYTES", 2_000_000)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.publisher.MIN_PART_BYTES", 2_000_000)
     monkeypatch.setattr("fluffle.broker.parts.LARGE_BYTES", 4_000_000)
     broker = RabbitMQBroker(fragile.url, federation)
     leader, worker = ports.leader(broker), ports.worker(broker)

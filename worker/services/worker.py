@@ -22,8 +22,8 @@ from fluffle.base.cores import cores
 from fluffle.base.memory import lack_of_memory
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
+from fluffle.schemas.headers import TRAINED_ON
 from fluffle.schemas.messages import ModelNotice
-from fluffle.schemas.run_status import TRAINED_ON
 from fluffle.worker.engines.hardware import device_in_use
 from fluffle.worker.services.incoming import models
 from fluffle.worker.services.shutdown import Service

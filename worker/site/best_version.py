@@ -8,7 +8,7 @@ from pathlib import Path
 from fluffle.base.errors import contained, describe
 from fluffle.broker import Closed, Recalled
 from fluffle.schemas import GlobalModel, UserError
-from fluffle.schemas.best_version import BEST_TENSORS
+from fluffle.schemas.headers import BEST_TENSORS
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.kept_model import KeptModel
 from fluffle.worker.site.states import state_for

@@ -58,11 +58,10 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.auc_bins import AUC_BINS, AucBins
-from fluffle.schemas.facts import HEADER
+from fluffle.schemas.headers import EVALUATION_FIELDS, FACTS, RATIONED
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.site_metrics import site_of
-from fluffle.schemas.studies import RATIONED
 from fluffle.schemas.tables.steps import Clip
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
@@ -641,7 +640,7 @@ def _about(envelope: Envelope) -> dict[str, object]:
     except DecodeError:
         return {"type": "unreadable", **about}
     headers = message.headers()
-    names = ("run_id", "version", "base_version", HEADER, AUC_BINS)
+    names = ("run_id", "version", "base_version", FACTS, *EVALUATION_FIELDS)
     shown: dict[str, object] = {name: headers[name] for name in names if name in headers}
     if isinstance(message, GlobalModel) and not message.tensors:
         shown["without_weights"] = True

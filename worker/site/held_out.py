@@ -10,7 +10,8 @@ from fluffle.broker import Envelope
 from fluffle.schemas import Evaluation, GlobalModel, Tensors, UserError
 from fluffle.schemas.auc_bins import AUC_BINS, AucBins
 from fluffle.schemas.fields import MAX_METRIC
-from fluffle.schemas.site_metrics import ONE_SITE, TAKES_SITE_METRICS
+from fluffle.schemas.headers import TAKES_SITE_METRICS
+from fluffle.schemas.site_metrics import ONE_SITE
 from fluffle.worker.services.evaluations import evaluation_of
 from fluffle.worker.site.contribution import shown
 from fluffle.worker.site.policy import SitePolicy

@@ -18,10 +18,11 @@ from fluffle.schemas import (
     RunStamp,
     UserError,
 )
-from fluffle.schemas.messages import MAX_STALENESS, order, resident_update_id
+from fluffle.schemas.headers import MAX_STALENESS, RESUMED_FROM
+from fluffle.schemas.messages import order, resident_update_id
 from fluffle.schemas.reasons import REASONS
 from fluffle.schemas.rounded_model import as_received
-from fluffle.schemas.verdicts import COUNTED, RESUMED_FROM, answered_in, loss_text, verdicts_in
+from fluffle.schemas.verdicts import COUNTED, answered_in, loss_text, verdicts_in
 from fluffle.worker.services.answers import failed_update
 from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
 from fluffle.worker.site.context import SiteContext

@@ -39,12 +39,10 @@ from fluffle.schemas import (
     RunStamp,
     UserError,
 )
-from fluffle.schemas.best_version import BEST_FOLLOWS, BEST_VERSION
-from fluffle.schemas.run_task import CHECKS_TASK
+from fluffle.schemas.headers import BEST_FOLLOWS, BEST_VERSION, CHECKS_TASK, LOST_VERSION
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
 from fluffle.schemas.tables.algorithms import state_of
-from fluffle.schemas.verdicts import LOST_VERSION
 from fluffle.worker.data.context import reading
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.answers import failed_update

@@ -25,6 +25,7 @@ MOVED = {
     "aggregator.ledger.privacy": "aggregator.ledger.facts.privacy",
     "aggregator.ledger.sites": "aggregator.ledger.facts.sites",
     "aggregator.ledger.sums": "aggregator.ledger.facts.sums",
+    "aggregator.strategies.trail": "aggregator.strategies.trajectory",
     "apart": "runner.child_process",
     "api.halving": "sweeps.halving",
     "api.pictures": "results.pictures",

@@ -8,7 +8,7 @@ from dataclasses import asdict
 
 from fluffle.base.sizes import MIB
 from fluffle.broker import errors
-from fluffle.broker.parts import LEAST_PART_BYTES
+from fluffle.broker.parts import MIN_PART_BYTES
 from fluffle.doctor.finding import Finding
 from fluffle.schemas import UserError
 from fluffle.schemas.codec import MAX_BODY_BYTES, MAX_HEAD_BYTES
@@ -107,7 +107,7 @@ def find_broker(url: str, federation: str, parameters: int = 0) -> Finding:
         return Finding("broker", "lack", found, get, facts)
     if size:
         needs = f"a model of {parameters:,} parameters needs {size / MIB:.3g} MiB"
-        too_small = seen.largest_message is not None and seen.largest_message < LEAST_PART_BYTES
+        too_small = seen.largest_message is not None and seen.largest_message < MIN_PART_BYTES
         if size > MAX_BODY_BYTES or (seen.takes_asked is False and too_small):
             most = "at most 1 GB can be sent: send fewer weights, with the table [weights]"
             get = _LARGER if too_small else most

@@ -15,7 +15,7 @@ import numpy as np
 
 from fluffle.aggregator.ledger.facts.client_rows import client_rows
 from fluffle.aggregator.ledger.provenance import change_of
-from fluffle.aggregator.ledger.view import Facts, began_with_given_weights, facts, opened, recorded
+from fluffle.aggregator.ledger.view import Facts, facts, opened, recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.base.rows import Row
 from fluffle.results.baselines import ALONE, FEDERATED, POOLED, Baseline, Baselines, Metrics
@@ -68,7 +68,7 @@ def check_has_baselines(folder: Path, wanted: Wanted) -> None:
     """Raises: UserError if the run in this folder cannot get baselines."""
     with opened(folder) as ledger:
         run = facts(ledger)
-        needs_initial = began_with_given_weights(ledger)
+        needs_initial = ledger.began_with_file()
     experiment = run.experiment
     if experiment.residents:
         why = "sites have trained it, and their data are not here"

@@ -9,7 +9,8 @@ from tempfile import TemporaryDirectory
 from fluffle.aggregator.coordinator.orders import with_orders
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import asks_of, broadcast_of
-from fluffle.aggregator.strategies.extras import Order, needs_new_workers
+from fluffle.aggregator.strategies.earlier import needs_new_workers
+from fluffle.aggregator.strategies.extras import Order
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.base.errors import origin_of
 from fluffle.runner.launch import checked

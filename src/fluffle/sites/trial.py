@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from fluffle.aggregator.strategies.base import asks_of, broadcast_of
-from fluffle.aggregator.strategies.extras import needs_new_workers
+from fluffle.aggregator.strategies.earlier import needs_new_workers
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.aggregator.task_headers import task_headers
 from fluffle.broker import Envelope
@@ -25,9 +25,9 @@ from fluffle.schemas import (
     RunStamp,
     UserError,
 )
+from fluffle.schemas.headers import TAKES_SITE_METRICS
 from fluffle.schemas.protection import value_of
 from fluffle.schemas.run_task import RunTask
-from fluffle.schemas.site_metrics import TAKES_SITE_METRICS
 from fluffle.schemas.studies import Study
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.secure import SecureTable, scale_of

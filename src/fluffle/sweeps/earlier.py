@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from fluffle.aggregator.ledger.same_run import aggregation_as_begun
+from fluffle.aggregator.ledger.earlier import aggregation_as_begun
 from fluffle.schemas import Experiment
 from fluffle.sweeps.cell import Cell
 

@@ -14,7 +14,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Evaluation, Experiment, GlobalModel, Plan, RunStamp
 from fluffle.schemas.auc_bins import pooled_auc
-from fluffle.schemas.site_metrics import TAKES_SITE_METRICS
+from fluffle.schemas.headers import TAKES_SITE_METRICS
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.policy import SitePolicy
 from fluffle.worker.site.service import ResidentService

@@ -31,7 +31,7 @@ _POINTS = "server/trail/points"
 
 
 @dataclass(frozen=True, slots=True)
-class Trail:
+class Trajectory:
     """Samples of some versions: two each time the age doubles, and always version 0."""
 
     #: Rising. The last one is the present version.
@@ -40,34 +40,34 @@ class Trail:
     points: Sum
 
     @classmethod
-    def starting_at(cls, model: Tensors) -> Trail:
-        """Returns the trail at version 0."""
+    def starting_at(cls, model: Tensors) -> Trajectory:
+        """Returns the trajectory at version 0."""
         return cls(np.zeros(1, np.int64), sample(model, model)[np.newaxis])
 
     @classmethod
-    def of(cls, state: State) -> Trail:
-        """Returns the trail in a strategy's state."""
+    def of(cls, state: State) -> Trajectory:
+        """Returns the trajectory in a strategy's state."""
         return cls(np.asarray(state[_VERSIONS], np.int64), np.asarray(state[_POINTS], np.float64))
 
     @property
     def state(self) -> State:
-        """The trail as entries of a strategy's state."""
+        """The trajectory as entries of a strategy's state."""
         return {_VERSIONS: self.versions, _POINTS: self.points}
 
-    def continued_to(self, model: Tensors) -> Trail:
-        """Returns the trail with the next version."""
+    def continued_to(self, model: Tensors) -> Trajectory:
+        """Returns the trajectory with the next version."""
         now = int(self.versions[-1]) + 1
         kept = [version % _spacing(now - version) == 0 for version in self.versions.tolist()]
         points = np.vstack([self.points[kept], sample(model, model)])
-        return Trail(np.append(self.versions[kept], now), points)
+        return Trajectory(np.append(self.versions[kept], now), points)
 
-    def ending_at(self, model: Tensors) -> Trail:
-        """Returns the trail with these weights as the present version. A wrapper may have changed
-        the weights that the strategy made.
+    def ending_at(self, model: Tensors) -> Trajectory:
+        """Returns the trajectory with these weights as the present version. A wrapper may have
+        changed the weights that the strategy made.
         """
-        return Trail(self.versions, np.vstack([self.points[:-1], sample(model, model)]))
+        return Trajectory(self.versions, np.vstack([self.points[:-1], sample(model, model)]))
 
-    def way_since(self, age: float) -> Sum:
+    def change_since(self, age: float) -> Sum:
         """Returns the way from the model of ``age`` versions ago to the present one. Between two
         known versions, the path is taken to be straight.
         """
@@ -91,8 +91,8 @@ class Trail:
 
     def cosine(self, lap_versions: float) -> float | None:
         """Returns the cosine between the last two laps; None if one of them has no direction."""
-        lap = self.way_since(lap_versions)
-        earlier_lap = self.way_since(2 * lap_versions) - lap
+        lap = self.change_since(lap_versions)
+        earlier_lap = self.change_since(2 * lap_versions) - lap
         lengths = math.sqrt(dot(lap, lap)) * math.sqrt(dot(earlier_lap, earlier_lap))
         return dot(lap, earlier_lap) / lengths if 0 < lengths < math.inf else None
 
