@@ -47,6 +47,7 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.coordinator.timers import QUIET_S
 from fluffle.aggregator.disk_space import space_for_updates
+from fluffle.aggregator.earlier import join_by_update, warn_if_unchecked
 from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.aggregator.ledger.facts.verdicts import newest_verdicts
@@ -59,7 +60,7 @@ from fluffle.aggregator.observers.status import StatusObserver
 from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.senders import Senders
-from fluffle.aggregator.task_headers import task_headers, warn_if_unchecked
+from fluffle.aggregator.task_headers import task_headers
 from fluffle.base.errors import UserError, printable
 from fluffle.base.saved import saved
 from fluffle.broker import AggregatorPort, Delivery, Envelope
@@ -314,9 +315,7 @@ class Leader:
             return
         site = _sender(delivery) or getattr(message, "client", "")
         if site in self._experiment.residents:
-            if site not in self.presence.last_heard and isinstance(message, ClientUpdate):
-                # A site of 0.4.0 tells only the run's first leader that it has joined.
-                self.presence.hear(Event(run=message.run, kind="joined", worker=site))
+            join_by_update(self.presence, site, message)
             self.presence.saw(site)
             if RATIONED in envelope.headers:
                 self.coordinator.pacing.ration()

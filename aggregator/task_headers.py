@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from fluffle.plugins.task_code import file_name, is_in_file, plain_task_sha256, task_sha256
-from fluffle.schemas import Event, Experiment
-from fluffle.schemas.headers import CHECKS_TASK
+from fluffle.schemas import Experiment
 from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.studies import privacy_promises
 
@@ -37,13 +35,3 @@ def task_headers(run_id: str, experiment: Experiment, code: Path) -> dict[str, i
         promises = tuple(privacy_promises(experiment).items())
         run = replace(run, study_sha256=task_sha256(name, code, own_first=True), promises=promises)
     return run.headers()
-
-
-def warn_if_unchecked(event: Event, headers: Mapping[str, int | str]) -> None:
-    """Log if the site that has sent this event joins the run without a check of its task."""
-    if event.kind == "joined" and CHECKS_TASK not in headers:
-        _log.warning(
-            f"{event.worker} has an earlier release of Fluffle, which trains its own task whatever "
-            "the run names. Ask the site which task it has, or to upgrade.",
-            extra={"kind": f"unchecked {event.worker}"},
-        )
