@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass
+from itertools import pairwise
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.counted import Counted, weights_of
@@ -64,7 +65,9 @@ def imbalance_of(ledger: LedgerReader) -> Imbalance | None:
     if max(totals.values(), default=0.0) < REPORTED_GAPS:
         return None
     client = max(gaps, key=lambda name: (round(abs(gaps[name]), 9), -gaps[name]))
-    advice = _advice(experiment, remembers)
+    has_too_little = gaps[client] < 0
+    absence = _absence(ledger, client, updates) if has_too_little else ""
+    advice = absence or _advice(experiment, remembers)
     return Imbalance(one_line(client), examples[client], weights[client], advice)
 
 
@@ -76,6 +79,21 @@ def _shares(amounts: dict[str, float]) -> dict[str, float]:
 def _are_far(first: float, second: float) -> bool:
     low, high = sorted((first, second))
     return high > FAR_FACTOR * low or high - low >= FAR_GAP
+
+
+def _absence(ledger: LedgerReader, client: str, updates: list[Counted]) -> str:
+    """Returns a sentence if the client is a site that has left, or seems to have; otherwise ""."""
+    if client.isdecimal():
+        return ""
+    own = [update.version for update in updates if update.client == client]
+    end = updates[-1].version
+    when = f"Its last update is in version {own[-1]} of {end}"
+    if client not in ledger.experiment.residents or client in ledger.withdrawn():
+        return f"{when}, and it has left the run."
+    longest_pause = max(later - version for version, later in pairwise([0, *own]))
+    if end - own[-1] > max(FAR_FACTOR * longest_pause, end / 2):
+        return f"{when}, so it may have left. See the site's log."
+    return ""
 
 
 def _advice(experiment: Experiment, remembers: bool) -> str:
