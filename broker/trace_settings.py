@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 from fluffle.base.errors import UserError, printable
+from fluffle.base.invocation import to_install
 from fluffle.broker.tracing import OFF, Tracing
 
 _ENDPOINTS = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
@@ -63,7 +64,7 @@ def traced(
     except ImportError as error:
         raise UserError(
             f"OTEL_EXPORTER_OTLP_ENDPOINT is set, but OpenTelemetry is not installed ({error}): "
-            "pip install 'fluffle[traces]', or unset the variable"
+            f"{to_install('traces')}, or unset the variable"
         ) from error
 
     with recording(f"fluffle-{role}", instance) as tracing:

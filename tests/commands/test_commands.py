@@ -180,5 +180,6 @@ def test_a_run_without_keras_is_refused_before_there_is_a_run_folder(tmp_path: P
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     # Then a line says what is missing
     assert done.returncode == 2
-    assert "training needs keras, which is not installed: pip install" in done.stderr
+    assert "training needs keras, which is not installed: " in done.stderr
+    assert "-m pip install 'fluffle[cpu]'" in done.stderr
     assert not [*tmp_path.glob("runs/*")]

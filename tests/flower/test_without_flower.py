@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from fluffle.base.invocation import to_install
 from tests.flower.apps import write
 
 WITHOUT_FLOWER = "import sys; sys.modules['flwr'] = None; from fluffle.cli import main; main()"
@@ -15,4 +16,4 @@ def test_the_command_names_the_extra_that_it_needs(tmp_path: Path) -> None:
     command = [sys.executable, "-c", WITHOUT_FLOWER, "flower", write(tmp_path / "app")]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 2
-    assert "need Flower 1.24 or newer: pip install 'fluffle[flower]'" in done.stderr
+    assert f"need Flower 1.24 or newer: {to_install('flower')}" in done.stderr

@@ -254,5 +254,5 @@ def test_an_aggregator_without_tensorflow_says_what_it_needs(
     monkeypatch.setattr(
         importlib.util, "find_spec", lambda name, *a: None if name == "tensorflow" else find(name)
     )
-    with pytest.raises(UserError, match="needs TensorFlow: pip install"):
+    with pytest.raises(UserError, match=r"needs TensorFlow: .* pip install"):
         initial_weights(folder / "theirs.keras", experiment())

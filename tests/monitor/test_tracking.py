@@ -261,6 +261,6 @@ def test_an_extra_that_is_missing_is_said_before_anything_starts(
     monkeypatch.delitem(__import__("sys").modules, "fluffle.monitor.tracking.mlflow", raising=False)
     arguments = ["run", "experiments/mnist.toml", "--mlflow", "mlruns", "--out", str(tmp_path)]
     result = CliRunner().invoke(app, arguments)
-    with pytest.raises(UserError, match="mlflow is not installed: pip install"):
+    with pytest.raises(UserError, match=r"mlflow is not installed: .* pip install"):
         raise result.exception or AssertionError
     assert not list(tmp_path.iterdir())

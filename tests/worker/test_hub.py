@@ -138,7 +138,7 @@ def test_without_the_hub_the_error_names_the_way_out() -> None:
 
 def test_without_the_library_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(fl.UserError, match=r"^data sets of .*: pip install 'fluffle\[hub\]'$"):
+    with pytest.raises(fl.UserError, match=r"^data sets of .* -m pip install 'fluffle\[hub\]'$"):
         fl.load_data("svhn")
 
 

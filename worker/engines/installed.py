@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from importlib.machinery import PathFinder
 
+from fluffle.base.invocation import to_install
 from fluffle.schemas import UserError
 
 
@@ -22,6 +23,6 @@ class NotInstalled(UserError, ModuleNotFoundError):
 
     def __init__(self, module: str) -> None:
         super().__init__(
-            f"training needs {module}, which is not installed: pip install 'fluffle[cpu]', or "
+            f"training needs {module}, which is not installed: {to_install('cpu')}, or "
             "'fluffle[gpu]' if you have an NVIDIA GPU"
         )

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from fluffle.base.invocation import to_install
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import DEFAULT_ENGINE, ENGINES_WITH_LANES
 from fluffle.worker.engines.model_files import TRAINED
@@ -89,9 +90,7 @@ class Engine(ABC):
             return
         needs = f"this run trains with training.engine = {self.name!r}"
         if importlib.util.find_spec(self.name) is None:
-            raise UserError(
-                f"{needs}, which is not installed here: pip install 'fluffle[{self.extra}]'"
-            )
+            raise UserError(f"{needs}, which is not installed here: {to_install(self.extra)}")
         raise UserError(
             f"{needs}, but this process uses {here!r}. Start the process with {ENGINE}={self.name}"
         )

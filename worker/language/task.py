@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from numpy.typing import NDArray
 
+from fluffle.base.invocation import to_install
 from fluffle.base.own_frames import OWN_MODULE
 from fluffle.plugins.code_files import GIVEN
 from fluffle.plugins.plain_code import plain
@@ -387,7 +388,7 @@ def _plain(given: Any) -> Any:
 def _check_installed() -> None:
     for package in ("torch", "transformers", "peft"):
         if importlib.util.find_spec(package) is None:
-            raise UserError(f"language_task needs {package}: pip install 'fluffle[language]'")
+            raise UserError(f"language_task needs {package}: {to_install('language')}")
 
 
 def _check(request: Request) -> None:

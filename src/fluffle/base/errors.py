@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
+from fluffle.base.invocation import to_install
 from fluffle.base.own_frames import own_frames
 
 #: How many causes of an error are searched for the user's code. Causes can form a circle.
@@ -51,7 +52,7 @@ def needs(extra: str, lack: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        said = f"{lack.format(error.name or 'a package')}: pip install 'fluffle[{extra}]'"
+        said = f"{lack.format(error.name or 'a package')}: {to_install(extra)}"
         is_missing = isinstance(error, ModuleNotFoundError)  # otherwise it is broken, or too old
         raise UserError(said if is_missing else f"{said} ({error})") from error
 

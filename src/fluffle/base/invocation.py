@@ -1,4 +1,4 @@
-"""Writes command lines that start Fluffle, quoted so that people can paste them into a shell."""
+"""Writes command lines that people can paste into a shell."""
 
 from __future__ import annotations
 
@@ -11,6 +11,15 @@ from pathlib import Path
 def to_paste(*words: str | Path) -> str:
     """Returns a command line that starts Fluffle with these arguments, for a user's shell."""
     return shlex.join([*_program(), *map(str, words)])
+
+
+def to_install(extra: str) -> str:
+    """Returns the command line that adds an extra to the installed Fluffle.
+
+    Only this Python's pip finds Fluffle installed, and fetches just the extra's packages. Another
+    pip would look for Fluffle on an index, where it is not published.
+    """
+    return shlex.join([sys.executable, "-m", "pip", "install", f"fluffle[{extra}]"])
 
 
 def _program() -> list[str]:

@@ -128,8 +128,9 @@ def aggregator(
         try:
             with stopping(service.stop), tracked(service, followed):
                 outcome = service.run()
-            # With --stay, the process may never come to its summary.
-            for line in participation_warnings(read_summary(out, 0.0)):
+            led = service.coordinator is not None or service.outcome is not None
+            summary = read_summary(out, round(peak_memory() / MB, 1), led)
+            for line in participation_warnings(summary):
                 _log.warning("%s", line)
             if stay and outcome != "stopped":
                 wait_for_signal(outcome)
@@ -139,9 +140,7 @@ def aggregator(
             port.close()
             if replica is not None:
                 replica.close()
-    led = service.coordinator is not None or service.outcome is not None
     found_finished = service.coordinator is None and outcome == "finished"
-    summary = read_summary(out, round(peak_memory() / MB, 1), led)
     _log.info("%s: %s", outcome, out)
     if found_finished:
         _log.info(

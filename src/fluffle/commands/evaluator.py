@@ -13,7 +13,7 @@ def evaluator(
     name: str = "",
     federation: str = "fluffle",
     stay: bool = False,
-    task: str | None = None,
+    task: options.Task = None,
     data: options.Data = None,
     connect_timeout: float = 30.0,
     metrics_port: options.MetricsPort = None,

@@ -16,7 +16,7 @@ def export(
     version: str = "last",
     out: Path | None = None,
     client: str | None = None,
-    task: str | None = None,
+    task: options.Task = None,
     data: options.Data = None,
 ) -> None:
     """Write a run's model for Keras, TensorFlow, PyTorch or NumPy, or its metrics as a table.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
 import shlex
 from collections.abc import Callable, Mapping
@@ -17,6 +18,7 @@ from typer.core import TyperCommand
 from fluffle.base.errors import UserError, printable
 from fluffle.config.experiment_file import full_name
 from fluffle.config.lookup import completions
+from fluffle.plugins.registry import FOLDER, restored
 
 #: The meanings of arguments and options that several commands have. A command's docstring describes
 #: its other options, and shared names that have another meaning in this command.
@@ -48,14 +50,25 @@ settings: Change a key of the experiment, such as aggregation.quorum=5.
 site: The client id of a site. Repeat the option for each site.
 stay: After a run, wait for the next one instead of ending.
 task: The task's class, as FILE.py:Class. It replaces the experiment's task, but a worker or an
-    evaluator refuses other code than the run's. Default: the file that the experiment names, in
-    the folder that the environment variable FLUFFLE_TASK names.
+    evaluator refuses other code than the run's. Or the folder of the file that the experiment
+    names. Default: the folder in the environment variable FLUFFLE_TASK.
 tensorboard: Write event files for TensorBoard into this folder, with a subfolder for each run.
 tracker: Your own tracker: PATH/FILE.py:Class.
 vhost: RabbitMQ's virtual host.
 wandb: Write an offline run for Weights & Biases into this folder.
 """
 
+
+def _class_or_folder(context: typer.Context, task: str | None) -> str | None:
+    """Returns the class in ``--task``. A folder names none, and replaces ``FLUFFLE_TASK``."""
+    if not (task and os.path.isdir(task)):
+        return task
+    context.with_resource(restored(FOLDER))
+    os.environ[FOLDER] = task
+    return None
+
+
+Task = Annotated[str | None, typer.Option(callback=_class_or_folder)]
 ExperimentFile = Annotated[Path, typer.Argument(autocompletion=completions)]
 AcceptChanges = Annotated[bool, typer.Option("--accept-changes", envvar="FLUFFLE_ACCEPT_CHANGES")]
 Settings = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE")]
@@ -212,7 +225,7 @@ class Command(TyperCommand):
             after = args[index + 1] if index + 1 < len(args) else "VALUE"
             if flag.startswith("--") and flag not in options and not ctx.resilient_parsing:
                 with suppress(UserError):  # the option is not a key of an experiment either
-                    key = full_name(flag[2:].replace("-", "_"), {})
+                    key = full_name(flag[2:].replace("-", "_"))
                     set_it = f"--set {key}={shlex.quote(value if equals else after)}"
                     break
         else:

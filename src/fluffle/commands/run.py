@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote
 
 import typer
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_URLS = ("url", "proxy", "mlflow")
 _OF_ONE_TURN = ("file", "settings", "initial", "data", "one_turn")
 
 
@@ -152,5 +154,11 @@ def command_words(context: Any, without: str) -> Iterator[str]:
             elif isinstance(one, bool):
                 yield parameter.opts[0] if one else parameter.secondary_opts[0]
             else:
-                secret = parameter.name == "url" and urlsplit(str(one)).password
+                secret = parameter.name in _URLS and _has_password(str(one))
                 yield from (parameter.opts[0], "URL" if secret else str(one))
+
+
+def _has_password(url: str) -> bool:
+    """A password may also be in a cluster's later URLs, in a parameter, or in the URL's proxy."""
+    without_schemes = unquote(url).replace("://", "")
+    return re.search(":.*@|password=", without_schemes) is not None

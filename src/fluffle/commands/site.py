@@ -20,6 +20,7 @@ from filelock import FileLock, Timeout
 from fluffle.base.errors import UserError, needs
 from fluffle.base.outputs import may_replace
 from fluffle.commands import broker, options, site_studies
+from fluffle.commands.site_studies import Folder
 from fluffle.sites.folder import AUDIT, PASSWORD, POLICY, SITE, Invitation, SiteFolder, write_file
 
 if TYPE_CHECKING:
@@ -32,7 +33,6 @@ _log = logging.getLogger(__name__)
 
 app = typer.Typer(name="site", help="Run a site, or invite one.", no_args_is_help=True)
 
-Folder = Annotated[Path, typer.Argument(help="The site's folder.")]
 #: How long `fluffle site leave` waits for the site to stop, in seconds.
 _LEAVE_S = 60.0
 

@@ -17,7 +17,7 @@ from fluffle.base.errors import UserError
 from fluffle.base.invocation import to_paste
 from fluffle.base.toml_text import from_toml
 from fluffle.commands import options
-from fluffle.commands.summary import print_json
+from fluffle.commands.summary import STOPPED, print_json
 from fluffle.config.experiment_file import read_document, value_of
 from fluffle.config.lookup import changed_source
 
@@ -125,7 +125,7 @@ def sweep(
         again = to_paste(*command_words(context, without="out"), "--out", stopped.sweep.folder)
         _log.warning("Stopped after %d of %d runs. To continue: %s",
                      len(stopped.sweep.runs), len(stopped.sweep), again)  # fmt: skip
-        raise typer.Exit(130) from None
+        raise typer.Exit(STOPPED) from None
     if budget and done.left:  # without a budget, other processes work on the rest
         _log.warning(
             "The budget of %s is spent and %d runs are left. To continue, repeat the command "

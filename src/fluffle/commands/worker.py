@@ -27,7 +27,7 @@ def worker(
     lanes: Annotated[int, typer.Option(min=0)] = 0,
     name: str = "",
     client_id: str = "",
-    task: str | None = None,
+    task: options.Task = None,
     data: options.Data = None,
     federation: options.Federations = "fluffle",
     stay: bool = False,

@@ -87,7 +87,7 @@ def changed(
         where, equals, value = map(str.strip, setting.partition("="))
         if not (equals and where):
             raise UserError(f"--set {setting}: write KEY=VALUE, such as {_example(where)}=5")
-        _put(document, full_name(where, document), value)
+        _put(document, full_name(where, strategy_in(document)), value)
     return document
 
 
@@ -136,17 +136,17 @@ def _validated(document: dict[str, Any]) -> Experiment:
         return _validated({**document, str(first["loc"][0]): {**table, key: meant}})
 
 
-def full_name(key: str, document: Mapping[str, Any]) -> str:
+def full_name(key: str, strategy: str = "fedbuff") -> str:
     """Add the table to a key that was written without it: ``quorum`` is ``aggregation.quorum``.
 
-    document: the experiment's tables. The strategy in these tables decides which keys
-    ``[aggregation]`` has. Raises: UserError if no table or several tables have the key.
+    strategy: decides which keys ``[aggregation]`` has.
+    Raises: UserError if no table or several tables have the key.
     """
     if key == "weight_decay":
         return "training.weight_decay"
     if "." in key:
         return key
-    homes = [table for table in Experiment.model_fields if key in _known_in(table, document)]
+    homes = [table for table in Experiment.model_fields if key in _known_in(table, strategy)]
     if not homes and any(key in other.model_fields for other in strategies().values()):
         homes = ["aggregation"]  # another strategy's key; validation explains that it has no effect
     if len(homes) == 1:
@@ -157,10 +157,10 @@ def full_name(key: str, document: Mapping[str, Any]) -> str:
             f"{homes[0]}.{key}"
         )
     known = {k: f"{table}.{k}" for table in Experiment.model_fields
-             for k in _known_in(table, document)}  # fmt: skip
+             for k in _known_in(table, strategy)}  # fmt: skip
     close = _meant(key, known)
     meant = f"; did you mean {known[close]}?" if close else ""
-    if "parameters" in _known_in("aggregation", document):  # the user's own strategy
+    if "parameters" in _known_in("aggregation", strategy):  # the user's own strategy
         way = f"A parameter of your strategy is aggregation.parameters.{key}"
         meant = f"{meant or '.'} {way}"
     raise UserError(f"unknown key {key}{meant}")
@@ -217,7 +217,7 @@ def _put(document: dict[str, Any], key: str, text: str) -> None:
     value = value_of(text, key)
     (keys, last) = table_with(key, document)
     table, _, inside = key.partition(".")
-    known = last in keys or inside != last or last in _known_in(table, document)
+    known = last in keys or inside != last or last in _known_in(table, strategy_in(document))
     if text or (table in Experiment.model_fields and not known):  # validation reports unknown keys
         keys[last] = value
         spell_names(document)
@@ -230,7 +230,7 @@ def _explain(error: ErrorDetails, document: Mapping[str, Any]) -> str:
     path = [str(part) for part in error["loc"]]
     where = ".".join(path)
     if error["type"] == "extra_forbidden":
-        return f"unknown key {where}{_suggestion(path, document)}"
+        return f"unknown key {where}{_suggestion(path, strategy_in(document))}"
     if error["type"] == "missing":
         return f"{where} is missing"
     if error["type"] == "value_error" and "ctx" in error:
@@ -287,19 +287,24 @@ def _example(key: str) -> str:
     return known.get(_meant(key, known) or "", "aggregation.quorum")
 
 
-def _known_in(table: str, document: Mapping[str, Any] | None = None) -> list[str]:
-    if table == "aggregation" and document is not None:
+def strategy_in(document: Mapping[str, Any]) -> str:
+    """Returns the strategy whose keys ``[aggregation]`` may have in these unchecked tables."""
+    table = document.get("aggregation")
+    return str(table.get("strategy", "fedbuff")) if isinstance(table, Mapping) else "fedbuff"
+
+
+def _known_in(table: str, strategy: str | None = None) -> list[str]:
+    if table == "aggregation" and strategy is not None:
         try:
-            strategy = (document.get(table) or {}).get("strategy", "fedbuff")
             return list(keys_of(strategy).model_fields)
-        except (ValueError, AttributeError, TypeError):  # validation reports the error
+        except ValueError:  # validation reports the error
             return list(keys_of("fedbuff").model_fields)
     kind = Experiment.table_types().get(table)
     return list(kind.model_fields) if kind else []
 
 
-def _suggestion(path: list[str], document: Mapping[str, Any]) -> str:
-    known = list(Experiment.model_fields) if len(path) == 1 else _known_in(path[0], document)
+def _suggestion(path: list[str], strategy: str) -> str:
+    known = list(Experiment.model_fields) if len(path) == 1 else _known_in(path[0], strategy)
     if path[:2] == ["task", "columns"]:
         known = list(DeclaredColumn.model_fields)
     if close := _meant(path[-1], known):

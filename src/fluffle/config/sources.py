@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.base.logs import as_python_warnings
-from fluffle.config.experiment_file import experiment_of, full_name, table_with
+from fluffle.config.experiment_file import experiment_of, full_name, strategy_in, table_with
 from fluffle.config.lookup import read_source
 from fluffle.config.task_defaults import Folders, add_task_defaults
 from fluffle.plugins.user_code import HERE, give, with_folder
@@ -131,7 +131,7 @@ def _lay(document: dict[str, Any], key: str, value: Any) -> None:
                 f"{key} is a table. Give a dict, {key}={{…}}, or set a single key of the table."
             )
         key = f"{key}.{_MEANT[key]}"
-    keys, last = table_with(full_name(key, document), document)
+    keys, last = table_with(full_name(key, strategy_in(document)), document)
     if value is None:
         keys.pop(last, None)
     else:

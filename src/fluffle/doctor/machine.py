@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from fluffle.base.cores import cores
 from fluffle.base.durable import sync
+from fluffle.base.invocation import to_install
 from fluffle.base.memory import memory
 from fluffle.base.sizes import GB, human_bytes
 from fluffle.doctor.finding import Finding
@@ -56,10 +57,7 @@ def find_backend() -> Finding:
         return Finding("backend", "ok", found, facts={**facts, "backend": "torch", "torch": torch})
     if missing:
         found = f"{' and '.join(missing)} not installed: aggregators can run here, workers cannot"
-        get = (
-            "pip install 'fluffle[cpu]', with an NVIDIA GPU 'fluffle[gpu]'; `make run` installs "
-            "this too"
-        )
+        get = f"{to_install('cpu')}, with an NVIDIA GPU 'fluffle[gpu]'; or `make run`"
         return Finding("backend", "lack", found, get, facts)
     facts["tensorflow"] = _version("tensorflow", "tensorflow-cpu", "tensorflow-intel")
     found = f"TensorFlow {facts['tensorflow']}, Keras {facts['keras']}"
@@ -86,7 +84,7 @@ _ENGINES = {
     "TensorFlow": _Engine(
         "tensorflow",
         "import tensorflow as t; print(len(t.config.list_physical_devices('GPU')))",
-        "pip install 'fluffle[gpu]'",
+        to_install("gpu"),
     ),
     "JAX": _Engine(
         "jax",

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from fluffle.base.invocation import to_install
 from fluffle.schemas import UserError
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"  # also for processes that this one starts
@@ -50,9 +51,7 @@ try:
 except ModuleNotFoundError as error:
     if str(error.name).partition(".")[0] != "flwr":
         raise
-    raise UserError(
-        "Flower apps need Flower 1.24 or newer: pip install 'fluffle[flower]'"
-    ) from None
+    raise UserError(f"Flower apps need Flower 1.24 or newer: {to_install('flower')}") from None
 
 try:
     from flwr.compat.common import recorddict_compat as recorddict_compat

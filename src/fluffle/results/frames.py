@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from fluffle.aggregator.ledger.facts.history import TRAIN
 from fluffle.aggregator.ledger.view import opened, updates
 from fluffle.base.errors import needs
+from fluffle.base.invocation import to_install
 from fluffle.base.logs import are_installed
 from fluffle.base.rows import Row, columns
 
@@ -65,8 +66,7 @@ def warn_of_missing() -> None:
     ):
         if find_spec(library) is None:
             warnings.warn(
-                f"{needs_it} need {library}, which is not installed: pip install "
-                f"'fluffle[{extra}]'",
+                f"{needs_it} need {library}, which is not installed: {to_install(extra)}",
                 stacklevel=3,
             )
 

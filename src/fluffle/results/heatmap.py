@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.errors import needs
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.data import PartitionTable
 
@@ -115,12 +116,8 @@ def draw(shares: Shares, out: Path) -> None:
     """Save the heat map as a picture. Bars above it show how many examples each client has. Raises:
     UserError.
     """
-    try:
+    with needs("report", "--out needs Matplotlib"):
         import matplotlib as mpl
-    except ImportError:
-        raise UserError(
-            "Drawing needs Matplotlib: pip install 'fluffle[report]'. Or remove --out."
-        ) from None
     with mpl.rc_context({"font.size": 7.5, "axes.linewidth": 0.6}):
         figure = _figure(shares)
     with mpl.rc_context({"svg.hashsalt": "fluffle", "pdf.fonttype": 42}):

@@ -4,6 +4,7 @@ folder.
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,7 +18,7 @@ from fluffle.aggregator.ledger.disk import cannot_write, make_folder
 from fluffle.aggregator.ledger.leftovers import refuse_without_run
 from fluffle.aggregator.ledger.reader import LEDGER, NoRun
 from fluffle.aggregator.ledger.rollback import ROLLBACK
-from fluffle.aggregator.ledger.summary import not_begun, summarise
+from fluffle.aggregator.ledger.summary import SUMMARY, not_begun, summarise
 from fluffle.aggregator.ledger.view import opened
 from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import UserError
@@ -112,4 +113,17 @@ def read_summary(folder: Path, peak_rss_mb: float, led: bool = True) -> dict[str
     summary |= {"peak_rss_mb": peak_rss_mb, "folder": str(folder)}
     if led and summary["status"] == "running":
         summary["status"] = "stopped"
+    return summary
+
+
+def save_summary(
+    folder: Path, summary: dict[str, Any], wall_s: float, train_fraction: float
+) -> dict[str, Any]:
+    """Store and return a simulation's summary with its real times, which the ledger lacks."""
+    summary = summary | {
+        "wall_s": round(wall_s, 3),
+        "updates_per_s": round(summary["updates_counted"] / wall_s, 3),
+        "train_fraction": round(train_fraction, 4),
+    }
+    (folder / SUMMARY).write_text(json.dumps(summary, indent=1) + "\n")
     return summary

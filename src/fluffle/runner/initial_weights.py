@@ -22,6 +22,7 @@ from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
+from fluffle.base.invocation import to_install
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import usual_code
@@ -202,8 +203,8 @@ def _from_framework(path: Path, experiment: Experiment, code: Path) -> Tensors:
         head, tensors = _transferred(experiment, str(path), code)
     elif path.suffix == ".keras" and importlib.util.find_spec("tensorflow") is None:
         raise UserError(
-            f"--initial {path}: reading a Keras model needs TensorFlow: pip install "
-            "'fluffle[cpu]'. Or use --initial with a .npz from `fluffle export`, or with a file "
+            f"--initial {path}: reading a Keras model needs TensorFlow: {to_install('cpu')}. "
+            "Or use --initial with a .npz from `fluffle export`, or with a file "
             "from a run's weights folder."
         )
     else:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.disk import cannot_write, is_of_the_disk
 from fluffle.aggregator.ledger.record import record_device
-from fluffle.aggregator.ledger.summary import SUMMARY, kept_summary
+from fluffle.aggregator.ledger.summary import kept_summary
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base.signals import stopping
@@ -25,7 +24,7 @@ from fluffle.monitor.tracking import Tracker, tracked
 from fluffle.plugins.registry import FOLDER, restored
 from fluffle.results.client_results import save_client_results
 from fluffle.results.export import save_models
-from fluffle.results.run_folders import NODE, locked, read_summary
+from fluffle.results.run_folders import NODE, locked, read_summary, save_summary
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.runner.placement import Placement
 from fluffle.runner.workers import Processes, Threads, WorkerGroup
@@ -103,15 +102,9 @@ def run_here(
         return summary
     if not virtual.busy_s and (kept := kept_summary(folder)):
         return kept  # the run had already finished
-    whole_s = virtual.earlier_s + wall_s
-    summary |= {
-        "virtual_s": summary["wall_s"],
-        "wall_s": round(whole_s, 3),
-        "updates_per_s": round(summary["updates_counted"] / whole_s, 3),
-        "train_fraction": round(virtual.busy_s / (wall_s * virtual.slots), 4),
-    }
-    (folder / SUMMARY).write_text(json.dumps(summary, indent=1) + "\n")
-    return summary
+    summary["virtual_s"] = summary["wall_s"]
+    train_fraction = virtual.busy_s / (wall_s * virtual.slots)
+    return save_summary(folder, summary, virtual.earlier_s + wall_s, train_fraction)
 
 
 def _saves_models(run: RunContext, placement: Placement) -> bool:

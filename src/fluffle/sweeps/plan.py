@@ -20,7 +20,7 @@ from fluffle.aggregator.ledger.same_run import difference_of
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.base.durable import replace_file
 from fluffle.base.names import short_hash
-from fluffle.config.experiment_file import full_name
+from fluffle.config.experiment_file import full_name, strategy_in
 from fluffle.config.sources import ExperimentSource, Source, document_of, plain_value, resolve
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import is_custom
@@ -218,13 +218,14 @@ def is_sweep(folder: Path) -> bool:
 def by_full_name(grid: Iterable[tuple[str, T]], document: Mapping[str, Any]) -> dict[str, T]:
     """Returns the values by full key, TABLE.KEY. Raises: UserError if a key occurs twice."""
     grid = list(grid)
+    strategy = strategy_in(document)
     for key, value in grid:
         if key.removeprefix("aggregation.") == "strategy" and is_custom(str(value)):
-            document = {"aggregation": {"strategy": str(value)}}  # for the hint at its parameters
+            strategy = str(value)
     found: dict[str, T] = {}
     for key, values in grid:
         # The grid may also set a whole table, such as [[update]], which has no key of its own.
-        name = key if key in Experiment.model_fields else full_name(key, document)
+        name = key if key in Experiment.model_fields else full_name(key, strategy)
         if name in found:
             raise UserError(
                 f"The grid contains {name} twice. List all values of this key in one place."
@@ -247,7 +248,7 @@ def _is_key(name: str, document: Mapping[str, Any]) -> bool:
     if name.partition(".")[0] in Experiment.model_fields:
         return True
     try:
-        return "." not in name and bool(full_name(name, document))
+        return "." not in name and bool(full_name(name, strategy_in(document)))
     except UserError:
         return False
 

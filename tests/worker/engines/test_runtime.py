@@ -143,7 +143,8 @@ def test_a_tensorflow_that_is_not_installed_is_one_line() -> None:
     asked, first, second = done.stdout.splitlines()
     assert asked == "None"
     assert first == second
-    assert first.startswith("training needs tensorflow, which is not installed: pip install")
+    assert first.startswith("training needs tensorflow, which is not installed: ")
+    assert "-m pip install 'fluffle[cpu]'" in first
 
 
 def test_jax_is_not_imported_with_tensorflow_and_can_still_be() -> None:

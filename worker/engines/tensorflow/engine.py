@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fluffle.base.invocation import to_install
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, STEPS_NEED_EXAMPLES
@@ -31,7 +32,7 @@ class TensorFlowEngine(KerasEngine):
     def why_no_gpu(self) -> str:
         import tensorflow as tf
 
-        install = "pip install 'fluffle[gpu]'"
+        install = to_install("gpu")
         if not tf.test.is_built_with_cuda():
             return (
                 "this build of TensorFlow has no CUDA. Run pip uninstall tensorflow-cpu, and then "

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import describe
 from fluffle.base.generators import seeded
+from fluffle.base.invocation import to_install
 from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.data import PartitionTable, TaskTable
@@ -199,9 +200,7 @@ class TorchTask(Task):
 def check_torch() -> None:
     """Raises: UserError if PyTorch is not installed."""
     if importlib.util.find_spec("torch") is None:
-        raise UserError(
-            "a TorchTask needs PyTorch, which is not installed: pip install 'fluffle[torch]'"
-        )
+        raise UserError(f"a TorchTask needs PyTorch, which is not installed: {to_install('torch')}")
 
 
 def has_step(task: TorchTask) -> bool:

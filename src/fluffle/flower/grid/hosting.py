@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import signal
 import time
@@ -11,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.api import Stopped
@@ -37,7 +35,7 @@ from fluffle.flower.sent import NAME, NO_MODEL, Sent
 from fluffle.monitor.display import Display
 from fluffle.results.export import save_models
 from fluffle.results.run import Run
-from fluffle.results.run_folders import check_folder, read_summary, run_folder
+from fluffle.results.run_folders import check_folder, read_summary, run_folder, save_summary
 from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.aggregation import DEADLINE_S
@@ -152,12 +150,7 @@ class _Host:
             wall_s = time.perf_counter() - self._started
             summary = read_summary(run.folder, self._memory.peak_mb)
             slots = max(1, self._request.placement.workers)
-            summary |= {
-                "wall_s": round(wall_s, 3),
-                "updates_per_s": round(summary["updates_counted"] / wall_s, 3),
-                "train_fraction": round(self._post.busy_s / (wall_s * slots), 4),
-            }
-            (run.folder / SUMMARY).write_text(json.dumps(summary, indent=1) + "\n")
+            save_summary(run.folder, summary, wall_s, self._post.busy_s / (wall_s * slots))
 
     def _has_nothing_to_do(self) -> bool:
         """Without the journal, a finished run would be trained again. Raises: UserError."""

@@ -70,7 +70,7 @@ def tables(started: Started, clients: int, asked: Mapping[str, Any], why: str) -
     small for it.
     """
     cohort = started.cohort(clients)
-    least = max(started.least(), started.cohort(clients))
+    least = max(started.least(), cohort)
     if least > clients:
         raise UserError(
             f"{type(started.strategy).__name__} waits for {least} clients, but the run has "

@@ -34,6 +34,7 @@ from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.criterion import SITE_MEAN, Criterion
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import CLIENT, GLOBAL, MEASURES, OF_GLOBAL
+from fluffle.simulation.events import EVENTS
 
 _log = logging.getLogger(__name__)
 
@@ -237,7 +238,7 @@ def read_run(folder: Path, label: str) -> RunData:
             privacy=privacy_of(ledger),
             confusion=_confusion(folder / CONFUSION, now.version),
             personal=personal(ledger, now.own_models) or {},
-            turns=_turns(folder / "events.jsonl", now.elapsed_s),
+            turns=_turns(folder / EVENTS, now.elapsed_s),
             warning=decline_warning(decline_of(ledger), folder),
             sites=now.sites,
             baselines=baselines.metrics() if baselines else {},

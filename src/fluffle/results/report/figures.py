@@ -193,8 +193,7 @@ def _lost(run: RunData) -> Counter[str]:
 
 #: The captions of the curves, by their horizontal axis.
 _CURVES = {
-    "time": "The time of a version is when it was made, not when its evaluation ended. With many "
-    "evaluations, the vertical axis leaves out the lowest tenth of accuracies.",
+    "time": "The time of a version is when it was made, not when its evaluation ended.",
     "updates": "The number of updates that were counted in versions.",
     "bytes": "All bytes that were sent before the version was made: models to clients, and all "
     "updates, whether counted or not.",
