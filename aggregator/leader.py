@@ -79,6 +79,7 @@ from fluffle.schemas import (
 )
 from fluffle.schemas import progress as transfer
 from fluffle.schemas.codec import MAX_TENSORS, one_line
+from fluffle.schemas.earlier import began_earlier
 from fluffle.schemas.headers import (
     BEST_FOLLOWS,
     LOST_VERSION,
@@ -91,7 +92,6 @@ from fluffle.schemas.headers import (
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.run_status import SITE_REPORTED_S
 from fluffle.schemas.site_metrics import is_mean, yardstick_of
-from fluffle.schemas.stored import began_earlier
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.verdicts import answered_header, loss_text, verdict_headers
 

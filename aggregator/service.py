@@ -29,8 +29,8 @@ from fluffle.aggregator.strategies.base import asks_of
 from fluffle.aggregator.strategies.registry import make_strategy, protected, users_own
 from fluffle.broker import AggregatorPort, Closed, Envelope, LeadershipLost
 from fluffle.schemas import GlobalModel, MayPass, Plan, RunStamp, UserError
+from fluffle.schemas.earlier import began_earlier
 from fluffle.schemas.messages import order
-from fluffle.schemas.stored import began_earlier
 from fluffle.schemas.tables.training import ENGINE_NAMES
 
 _log = logging.getLogger(__name__)

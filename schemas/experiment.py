@@ -16,6 +16,7 @@ from pydantic import (
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
 from fluffle.schemas.consistency import check_consistent
+from fluffle.schemas.earlier import of_earlier
 from fluffle.schemas.settings import (
     BY_RESULTS,
     AdmissionTable,
@@ -25,7 +26,6 @@ from fluffle.schemas.settings import (
     Settings,
     TransferTable,
 )
-from fluffle.schemas.stored import of_earlier
 from fluffle.schemas.table import (
     STORED,
     NoEffect,

@@ -13,14 +13,14 @@ from fluffle.aggregator.ledger.record import read_environments
 from fluffle.aggregator.strategies.balanced import BalancedParameters
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.earlier import began_earlier
 from fluffle.schemas.provenance import FIRST_RELEASE, SECOND_RELEASE, DataDescription, Stage
-from fluffle.schemas.stored import began_earlier
 from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
 from fluffle.schemas.tables.device_tables import is_path
 
 _log = logging.getLogger(__name__)
 
-#: Keys of [aggregation] that ``fluffle.schemas.stored`` adds to the stored experiments of earlier
+#: Keys of [aggregation] that ``fluffle.schemas.earlier`` adds to the stored experiments of earlier
 #: releases.
 _RULES = ("averages", "byzantine_updates")
 #: The default strategies before 0.3.0, and of 0.3.0.

@@ -16,7 +16,7 @@ from fluffle.aggregator.ledger.same_run import as_begun, difference_of
 from fluffle.aggregator.ledger.weights import StaleLeader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.stored import BEGUN, began_earlier
+from fluffle.schemas.earlier import BEGUN, began_earlier
 
 
 class RunEntry(Database):

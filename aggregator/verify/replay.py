@@ -39,7 +39,7 @@ from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.base.sizes import human_bytes
 from fluffle.plugins.code_files import files_of, imported_from
 from fluffle.schemas import ClientUpdate, DecodeError, Experiment, Tensors, UserError, decode
-from fluffle.schemas.stored import began_earlier
+from fluffle.schemas.earlier import began_earlier
 from fluffle.schemas.tensors import Array, spec, tensors_sha256
 
 #: The largest allowed difference on another machine, relative to the tensor's largest value.

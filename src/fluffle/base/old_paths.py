@@ -77,6 +77,7 @@ MOVED = {
     "schemas.schedules": "schemas.tables.schedules",
     "schemas.secure": "schemas.tables.secure",
     "schemas.steps": "schemas.tables.steps",
+    "schemas.stored": "schemas.earlier",
     "schemas.training": "schemas.tables.training",
     "settings": "config.differences",
     "shipped": "config.lookup",

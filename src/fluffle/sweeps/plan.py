@@ -26,7 +26,7 @@ from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import is_custom
 from fluffle.results.report.names import PLAN
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.stored import BEGUN, began_earlier
+from fluffle.schemas.earlier import BEGUN, began_earlier
 from fluffle.schemas.tables.data import VALIDATION
 from fluffle.sweeps.cell import Cell, Settings, label_of
 from fluffle.sweeps.earlier import earlier_defaults
