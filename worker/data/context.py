@@ -42,6 +42,11 @@ def reading(**changes: Any) -> Iterator[None]:
         _CONTEXT.reset(token)
 
 
+def is_at_site() -> bool:
+    """Returns whether the task has the data of only one site."""
+    return _CONTEXT.get().at_site
+
+
 def lacks_files() -> bool:
     """Returns whether the task runs at an organiser, who has none of the sites' files."""
     return _CONTEXT.get().without_files

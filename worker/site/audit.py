@@ -122,17 +122,17 @@ def read(path: Path) -> Iterator[dict[str, Any]]:
     Raises: UserError.
     """
     try:
-        with path.open(encoding="utf-8", newline="\n") as file:
+        with path.open("rb") as file:
             for number, line in enumerate(file):
                 entry = json.loads(line)
                 # If a line has a key twice, for example, a person and a JSON parser may read the
                 # line differently. So each line must be exactly as the site wrote it.
-                if not isinstance(entry, dict) or _line(entry) != line.encode():
+                if not isinstance(entry, dict) or _line(entry) != line:
                     raise UserError(f"{path}: line {number + 1} is not an entry of an audit log")
                 yield entry
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}") from None
-    except (ValueError, UnicodeDecodeError):
+    except ValueError:
         raise UserError(f"{path}: line {number + 1} is not an entry of an audit log") from None
 
 

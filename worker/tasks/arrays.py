@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import TrainingTable
+from fluffle.worker.data.context import is_at_site
 from fluffle.worker.data.structure import Examples
 from fluffle.worker.tasks.first_order import InFirstOrder
 from fluffle.worker.tasks.task import Task
@@ -130,6 +131,8 @@ class ArrayTask(Task):
 
     def dataset(self) -> Examples:
         """Returns the training examples of all clients. Raises: UserError if not defined."""
+        if is_at_site():
+            raise UserError(f"{type(self).__name__} has no dataset()")
         raise UserError(
             f"{type(self).__name__} has no dataset(), but Fluffle needs the number of examples of "
             "each client, for a partition or for --clock virtual. Add dataset() or "

@@ -91,3 +91,10 @@ def test_a_uuid_names_a_client(tmp_path: Path) -> None:
 def test_rows_with_a_number_that_means_a_gap_are_left_out_on_request(tmp_path: Path) -> None:
     path = save(tmp_path / "visits.parquet", stay=[2.5, -999.0, None])
     assert read_parquet(path, target="pain", drop_rows_with=["", "-999"]).x.tolist() == [[61, 2.5]]
+
+
+def test_dates_in_a_column_without_a_name_are_no_row_numbers(tmp_path: Path) -> None:
+    file = save(tmp_path / "a.parquet", **{"Unnamed: 0": pa.array([1, 2, 3], pa.date32())})
+    with pytest.raises(UserError, match="the column has dates"):
+        read_parquet(file, target="pain")
+    assert read_parquet(file, target="pain", features=["age"]).x.shape == (3, 1)

@@ -69,3 +69,14 @@ def test_such_results_are_not_shared_and_never_better(site: Path) -> None:
     report = (site / "run/report.txt").read_text()
     assert "do not count: in this run, the site has trained on 12 of" in report
     assert "better" not in report
+
+
+def test_a_site_without_dataset_gets_no_advice_for_simulations(
+    site: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = site / "risk.py"
+    file.write_text(file.read_text().replace("dataset", "own_rows"))
+    with caplog.at_level("INFO", "fluffle.worker.site"):
+        assert serve(site, {})
+    line = "held-out and training examples are not compared: Risk has no dataset()"
+    assert line in caplog.messages

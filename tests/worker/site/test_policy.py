@@ -604,3 +604,12 @@ def test_what_is_cut_off_at_the_end_is_missed(tmp_path: Path) -> None:
     again = AuditLog(log.path)
     assert [*again.entries()][-1]["cut_short"] == 13
     assert audit.verify(log.path, head)[0] == 3
+
+
+def test_a_byte_that_is_no_text_is_named_by_its_line(tmp_path: Path) -> None:
+    log = audit.AuditLog(tmp_path / "audit.jsonl")
+    log.add("policy")
+    log.close()
+    log.path.write_bytes(log.path.read_bytes().replace(b"policy", b"p\xf6licy"))
+    with pytest.raises(UserError, match="line 2 is not an entry"):
+        audit.verify(log.path)
