@@ -158,15 +158,7 @@ def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) 
     if not isinstance(classes, int) or y.dtype.kind not in "iuf":
         return
     if kind.startswith("binary_"):
-        is_wrong = (y < -_ROUNDED) | (y > 1 + _ROUNDED)
-        if part == "test":  # scaling as in training may give fractions outside 0 to 1
-            is_wrong &= y % 1 == 0
-        if len(wrong := np.argwhere(is_wrong)):
-            raise UserError(
-                f"{_label(task, part, y, wrong[0])}, but {kind} takes labels from 0 to 1. If there "
-                "are more than two classes, give the last layer one output for each class and "
-                "activation='softmax', and set loss = \"sparse_categorical_crossentropy\"."
-            )
+        _check_binary(task, part, y, kind)
     elif kind.startswith("categorical_"):
         is_one = y.ndim < len(shape) or y.shape[-1] == 1
         if classes > 1 and is_one and not (y % 1).any():
@@ -186,16 +178,30 @@ def check_labels(task: Task, part: str, examples: Examples, model: keras.Model) 
             )
     elif is_of_numbers(kind) and y.ndim in (len(shape) - 1, len(shape)):
         numbers = y.shape[-1] if y.ndim == len(shape) else 1
-        if numbers != classes:  # Keras would compare each output with each number
-            remedy = f"Give the layer units={numbers}"
-            if numbers == 1 and not (y % 1).any():
-                remedy += (
-                    ', or set loss = "sparse_categorical_crossentropy" if y has class numbers.'
-                )
-            raise UserError(
-                f"{part}(): each example has a target of size {numbers}, but the last layer has an "
-                f"output of size {classes}. {remedy}"
-            )
+        _check_size(part, y, numbers, classes)
+
+
+def _check_binary(task: Task, part: str, y: NDArray[Any], kind: str) -> None:
+    is_wrong = (y < -_ROUNDED) | (y > 1 + _ROUNDED)
+    if part == "test":  # scaling as in training may give fractions outside 0 to 1
+        is_wrong &= y % 1 == 0
+    if len(wrong := np.argwhere(is_wrong)):
+        raise UserError(
+            f"{_label(task, part, y, wrong[0])}, but {kind} takes labels from 0 to 1. If there "
+            "are more than two classes, give the last layer one output for each class and "
+            "activation='softmax', and set loss = \"sparse_categorical_crossentropy\"."
+        )
+
+
+def _check_size(part: str, y: NDArray[Any], numbers: int, outputs: int) -> None:
+    if numbers != outputs:  # Keras would compare each output with each number
+        remedy = f"Give the layer units={numbers}"
+        if numbers == 1 and not (y % 1).any():
+            remedy += ', or set loss = "sparse_categorical_crossentropy" if y has class numbers.'
+        raise UserError(
+            f"{part}(): each example has a target of size {numbers}, but the last layer has an "
+            f"output of size {outputs}. {remedy}"
+        )
 
 
 def _taken(classes: int) -> str:

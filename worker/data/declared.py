@@ -126,10 +126,14 @@ def renumbered_owners(owners: NDArray[Any], training: NDArray[Any] | None) -> ND
     data. An owner without training data becomes -1. Without names, the numbers stay unchanged.
     """
     names = earlier.of_array(owners).clients
-    number_of = {name: number for number, name in enumerate(earlier.of_array(training).clients)}
-    if not any(name in number_of for name in names):
-        return owners
-    return np.take([number_of.get(name, -1) for name in names], owners)
+    known = earlier.of_array(training).clients
+    return owners if {*names}.isdisjoint(known) else owners_among(known, names, owners)
+
+
+def owners_among(known: Sequence[str], names: Sequence[str], owners: NDArray[Any]) -> NDArray[Any]:
+    """Converts places in ``names`` to places in ``known``; -1 for a name that it lacks."""
+    number_of = {name: number for number, name in enumerate(known)}
+    return np.take(np.array([number_of.get(name, -1) for name in names], np.int32), owners)
 
 
 def renumbered(y: Nested, names: Sequence[str], classes: Sequence[str], source: str) -> Nested:

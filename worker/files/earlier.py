@@ -5,19 +5,34 @@ If a release changes how a reader reads a file, the old reading must stay here, 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from fluffle.schemas.provenance import FIRST_RELEASE
+from fluffle.worker.data.readings import release_in_use
 from fluffle.worker.files.folders import inside
 
 _FIRST_PICTURES = ("*.png", "*.jpg", "*.jpeg", "*.bmp", "*.gif", "*.webp")
 _FIRST_TABLES = {"read_csv": (".csv", ".tsv"), "read_parquet": (".parquet",)}
 
 
-def arguments_of(release: str, reader: str, path: Path, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a release's defaults for a reader, such as ``read_csv``. given: the user's."""
+def with_defaults(reader: str, path: Path, given: dict[str, Any]) -> dict[str, Any]:
+    """Returns the user's arguments for a reader, with the defaults of the run's release."""
+    release = release_in_use()
+    if release is None:
+        return given
+    defaults = _defaults_of(release, reader, path, given)
+    return given | {key: value for key, value in defaults.items() if given.get(key) is None}
+
+
+def has_newer_order(classes: Sequence[str], given: Mapping[str, Any]) -> bool:
+    """Returns whether release 0.1.0 has numbered these classes otherwise, with these arguments."""
+    is_chosen = given.get("classes") is not None or "class_order" in given
+    return not is_chosen and list(classes) != sorted(classes)
+
+
+def _defaults_of(release: str, reader: str, path: Path, given: Mapping[str, Any]) -> dict[str, Any]:
     if reader == "read_images" and release == FIRST_RELEASE:
         return {
             "class_order": "text",

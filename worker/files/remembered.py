@@ -25,7 +25,7 @@ from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.context import is_made_up
 from fluffle.worker.data.facts import facts_of
 from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.files.earlier import arguments_of
+from fluffle.worker.files import earlier
 
 _log = logging.getLogger(__name__)
 
@@ -46,11 +46,7 @@ def remembered(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
         if is_made_up(path):
             return read(*args, **kwargs)
         choice = ", ".join(str(given[key]) for key in _NAMING if given.get(key) is not None)
-        release = readings.release_in_use()
-        arguments = {} if release is None else arguments_of(release, read.__name__, path, given)
-        arguments |= {
-            key: value for key, value in given.items() if key not in arguments or value is not None
-        }
+        arguments = earlier.with_defaults(read.__name__, path, given)
         read_with = partial(read, *args, **arguments)
         data = read_with()
         if (before := readings.facts_before(path, choice)) is not None:
@@ -58,8 +54,7 @@ def remembered(read: Callable[P, ClientData]) -> Callable[P, ClientData]:
                 data = _with_columns(data, before.features, path, read_with)
             if given.get("classes") is None:
                 data = _with_classes(data, before.classes, path)
-        is_chosen = given.get("classes") is not None or "class_order" in given
-        has_newer_order = not is_chosen and list(data.classes) != sorted(data.classes)
+        has_newer_order = earlier.has_newer_order(data.classes, given)
         readings.record(path, choice, _facts_of(data), data.understood, has_newer_order)
         JOURNAL.add(str(path), len(data.y), description_of(data.examples))
         return data

@@ -24,15 +24,11 @@ from fluffle.worker.data.description import checksum_of
 from fluffle.worker.data.summaries import doubts_about_clients
 from fluffle.worker.data.times import as_times
 from fluffle.worker.files.columns import Column
-from fluffle.worker.files.encoding_request import (
-    EncodingRequest,
-)
+from fluffle.worker.files.encoding_request import EncodingRequest
 from fluffle.worker.files.feature_choice import choose_features
 from fluffle.worker.files.features import Features
 from fluffle.worker.files.file_table import FileTable
-from fluffle.worker.files.folders import (
-    stem_of,
-)
+from fluffle.worker.files.folders import stem_of
 from fluffle.worker.files.formats import opened
 from fluffle.worker.files.names import doubts_about, without_point_zero
 from fluffle.worker.files.remedies import to_drop
@@ -43,17 +39,9 @@ from fluffle.worker.files.table_report import (
     facts_about_encoding,
     facts_about_examples,
 )
-from fluffle.worker.files.table_source import (
-    TableSource,
-)
+from fluffle.worker.files.table_source import TableSource
 from fluffle.worker.files.target_column import TargetColumn
-from fluffle.worker.files.understood import (
-    line,
-    passed_over,
-    several,
-    shortened,
-    some,
-)
+from fluffle.worker.files.understood import line, passed_over, several, shortened, some
 
 #: With fewer rows, two files often happen to have the same rows.
 _COPIED = 3

@@ -13,13 +13,7 @@ from fluffle.worker.data.spellings import PART
 from fluffle.worker.files import cells
 from fluffle.worker.files.features import Features
 from fluffle.worker.files.sheets import ColumnRequest
-from fluffle.worker.files.understood import (
-    counts_rows,
-    is_code_of,
-    numbers_of,
-    several,
-    some,
-)
+from fluffle.worker.files.understood import counts_rows, is_code_of, numbers_of, several, some
 
 #: With fewer rows, it is normal that many rows have their own class.
 _FEW = 8

@@ -23,9 +23,7 @@ from fluffle.worker.files.encoding_request import (
     Missing,
     Standardize,
 )
-from fluffle.worker.files.folders import (
-    Choice,
-)
+from fluffle.worker.files.folders import Choice
 from fluffle.worker.files.made_up import made_up_sheet
 from fluffle.worker.files.remembered import remembered
 from fluffle.worker.files.sheets import ColumnRequest, Dropped, Sheet, TargetKind

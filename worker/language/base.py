@@ -79,15 +79,7 @@ class Base:
         classes: those of a classifier. are_declared: whether the user has listed them.
         logs: whether to log the model's size and hash.
         """
-        new: list[str] = []
-        if isinstance(self.model, str):
-            model, new = self._loaded(folder, classes)
-        elif hasattr(self.model, "state_dict"):
-            # Initialisations such as OLoRA write into the base.
-            writes = getattr(self.lora, "init_lora_weights", True) not in (True, False, "gaussian")
-            model = copy.deepcopy(self.model) if writes else _sharing_copy(self.model)
-        else:
-            model = self.model()
+        model, new = self._fresh(folder, classes)
         _check_fits(model, tokenizer, classes, self.name)
         if classes and not new:
             check_head(self._config(folder) or model.config, classes, are_declared, self.name)
@@ -131,6 +123,16 @@ class Base:
             return getattr(self.model, "config", None)
         with _loading(self.model, folder) as place:
             return AutoConfig.from_pretrained(place, trust_remote_code=False)
+
+    def _fresh(self, folder: Path, classes: Sequence[str]) -> tuple[Any, list[str]]:
+        """As ``_loaded``, also for a user's object or function."""
+        if isinstance(self.model, str):
+            return self._loaded(folder, classes)
+        if not hasattr(self.model, "state_dict"):
+            return self.model(), []
+        # Initialisations such as OLoRA write into the base.
+        writes = getattr(self.lora, "init_lora_weights", True) not in (True, False, "gaussian")
+        return copy.deepcopy(self.model) if writes else _sharing_copy(self.model), []
 
     def _loaded(self, folder: Path, classes: Sequence[str]) -> tuple[Any, list[str]]:
         """Returns the model, and the names of its weights that are not pretrained."""

@@ -266,7 +266,7 @@ class ProcessTrainer(SharedTrainer):
 
 def _trainers_classes(plan: Plan) -> list[str]:
     """Returns the names of the classes that a trainer loads."""
-    local, _ = registry.in_use()
+    local = registry.in_use().task
     task = plan.task.name if local is None else os.path.abspath(local)
     return [task, plan.partition.kind, plan.training.algorithm or ""]
 

@@ -107,7 +107,7 @@ class WorkerService(Service):
         self._shutdown = shared.shutdown
         self._shared = replace(shared, take_received=self._take_received)
         self._reported_bytes = 0
-        self._told_devices: set[str | None] = set()
+        self._announced_devices: set[str | None] = set()
         self._lock = threading.Lock()
 
     def run(self) -> None:
@@ -125,7 +125,7 @@ class WorkerService(Service):
         joined = None
         for arrived in models(self._shared.port, self.worker_id, self._shutdown.told):
             if joined is not None:
-                self._tell(joined)
+                self._report_work(joined)
             if arrived is None:
                 continue
             model, received = arrived
@@ -146,7 +146,7 @@ class WorkerService(Service):
                 self._processes.close()
 
     def _join(self, model: GlobalModel, before: RunStamp | None) -> None:
-        self._told_devices.clear()
+        self._announced_devices.clear()
         self._emit(model.run, kind="joined", slots=self._slots)
         run_id = model.run.run_id
         self._log_presence(f"{self.worker_id} joined run {run_id} with {self._slots} slots")
@@ -158,9 +158,9 @@ class WorkerService(Service):
                 "and false updates. To simulate devices, start the worker with --simulate-devices."
             )
 
-    def _tell(self, run: RunStamp) -> None:
+    def _report_work(self, run: RunStamp) -> None:
         """Report to the aggregator which trainings take long, or that this worker is alive."""
-        for device in {device_in_use(), *self._processes.devices} - self._told_devices:
+        for device in {device_in_use(), *self._processes.devices} - self._announced_devices:
             self._emit(run, device, kind="joined", slots=self._slots)
         for client in self._shared.at_work.news(self._shared.port.progress() is not None):
             kind = "joined" if client is None else "training"
@@ -168,7 +168,7 @@ class WorkerService(Service):
 
     def _emit(self, run: RunStamp, device: str | None = None, **about: Any) -> None:
         device = device or device_in_use()
-        self._told_devices.add(device)
+        self._announced_devices.add(device)
         event = Event(run=run, worker=self.worker_id, **about)
         progress = self._shared.port.progress()
         headers = progress.headers() if progress else {}

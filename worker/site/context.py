@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from fluffle.schemas import (
-    GlobalModel,
-    Plan,
-)
+from fluffle.schemas import GlobalModel, Plan
 from fluffle.schemas.tables.columns import scales_of
 from fluffle.worker.engines.per_plan import PerPlan
 from fluffle.worker.services.client_state import ClientStates

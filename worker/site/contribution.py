@@ -112,7 +112,7 @@ class Contribution:
         counts["failed trainings"] = self.failures
         others = "".join(f", {count} {what}" for what, count in counts.items() if count)
         sent = f"{self.verdicts[COUNTED]} of {self.updates} updates counted{others}"
-        if self.open and not self.verdicts:  # aggregators of 0.3.0 send none
+        if self.open and not self.verdicts:
             sent = f"{self.updates} updates sent (the aggregator has not said which count){others}"
         trained = f"trained on {self.examples:,} examples in {self.train_s:.1f} s"
         size = f"{human_bytes(self.bytes_up)} sent, {human_bytes(self.bytes_down)} received"

@@ -10,11 +10,7 @@ from pathlib import Path
 
 from fluffle.base.errors import contained, describe
 from fluffle.broker import Closed, Recalled
-from fluffle.schemas import (
-    GlobalModel,
-    Plan,
-    UserError,
-)
+from fluffle.schemas import GlobalModel, Plan, UserError
 from fluffle.schemas.messages import ModelNotice
 from fluffle.worker.site.comparison import Candidate, Comparison, compared
 from fluffle.worker.site.context import SiteContext

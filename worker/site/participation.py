@@ -11,13 +11,7 @@ from fluffle.base.errors import contained, describe, printable
 from fluffle.base.sizes import human_bytes
 from fluffle.broker import Envelope
 from fluffle.plugins.registry import error_line
-from fluffle.schemas import (
-    Assignment,
-    GlobalModel,
-    Message,
-    RunStamp,
-    UserError,
-)
+from fluffle.schemas import Assignment, GlobalModel, Message, RunStamp, UserError
 from fluffle.schemas.headers import MAX_STALENESS, RESUMED_FROM
 from fluffle.schemas.messages import order, resident_update_id
 from fluffle.schemas.reasons import REASONS
@@ -28,6 +22,7 @@ from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, d
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.contribution import LOST, Contribution
 from fluffle.worker.site.counted_states import CountedStates
+from fluffle.worker.site.earlier import is_stale_without_verdict
 from fluffle.worker.site.held_out import HeldOut, to_share
 from fluffle.worker.site.training import Training, train
 from fluffle.worker.tasks.task import Task
@@ -163,7 +158,8 @@ class Participation:
             self._last_sent = turn, order(newest.headers)[2] if newest else turn.version
             passed = time.perf_counter() - started
             _log.info(f"{training}; {human_bytes(size)} sent, {passed:.1f} s in total")
-            self._tell_if_stale(turn, before)
+            if is_stale_without_verdict(turn, before, newest):
+                _warn_of_rejection(turn.assignment_id, "too_stale")
         else:
             self.contribution.withheld += 1
 
@@ -185,15 +181,11 @@ class Participation:
             self._leader = model.run
             self._hear_of_loss(newest.headers.get(RESUMED_FROM))
         self._version = model.version
-        told = verdicts_in(run_id, newest.headers)
-        for update_id, verdict in self.contribution.hear(told, model.version).items():
+        verdicts = verdicts_in(run_id, newest.headers)
+        for update_id, verdict in self.contribution.hear(verdicts, model.version).items():
             self._gate.record("verdict", message_id=update_id, state=verdict)
             if verdict != COUNTED:
-                _log.warning(
-                    f"the update {update_id} was not counted ({verdict}: "
-                    f"{REASONS.get(verdict, 'a reason of a newer release')})",
-                    extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
-                )
+                _warn_of_rejection(update_id, verdict)
 
     def _hear_of_loss(self, resumed_from: int | str | None) -> None:
         self.lost_version = 0
@@ -268,19 +260,10 @@ class Participation:
         is_known = newest is not None and newest.headers.get("run_id") == run.run_id
         return newest if is_known else None
 
-    def _tell_if_stale(self, turn: Assignment, before: Envelope | None) -> None:
-        """Log if the last update is too old to count, unless the aggregator sends verdicts, as
-        those after 0.3.0 do. before: the newest model before the update left.
-        """
-        if before is None or (after := self._newest(turn.run)) is None:
-            return
-        # A version that has arrived since then may contain this very update.
-        newer = max(order(before.headers)[2], order(after.headers)[2] - 1) - turn.version
-        limit = after.headers.get(MAX_STALENESS)
-        has_verdicts = verdicts_in(turn.run.run_id, after.headers)
-        if isinstance(limit, int) and newer > limit and not has_verdicts:
-            _log.warning(
-                f"the update {turn.assignment_id} was not counted (too_stale: "
-                f"{REASONS['too_stale']})",
-                extra={"kind": "too_stale", "every_s": _REJECTED_EVERY_S},
-            )
+
+def _warn_of_rejection(update_id: str, verdict: str) -> None:
+    _log.warning(
+        f"the update {update_id} was not counted ({verdict}: "
+        f"{REASONS.get(verdict, 'a reason of a newer release')})",
+        extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
+    )

@@ -31,14 +31,7 @@ from pathlib import Path
 
 from fluffle.base.errors import describe
 from fluffle.broker import Envelope, Recalled
-from fluffle.schemas import (
-    Event,
-    GlobalModel,
-    Message,
-    Plan,
-    RunStamp,
-    UserError,
-)
+from fluffle.schemas import Event, GlobalModel, Message, Plan, RunStamp, UserError
 from fluffle.schemas.headers import BEST_FOLLOWS, BEST_VERSION, CHECKS_TASK, LOST_VERSION
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal

@@ -66,7 +66,7 @@ class TaskChoice:
         """
         self._policy = policy
         self._studies = studies
-        self._own_task, self._own_data = registry.in_use()
+        self._own = registry.in_use()
         self._is_fresh = not stay
         self._choice: Choice | None = None
         self._imports: StudyImports | None = None
@@ -76,7 +76,7 @@ class TaskChoice:
     @property
     def has_only_studies(self) -> bool:
         """Whether the site has no task of its own."""
-        return self._studies is not None and self._own_task is None
+        return self._studies is not None and self._own.task is None
 
     def choose(self, plan: Plan) -> Choice | None:
         """Prepare the process, so that it loads the task of this plan's run, and today's data.
@@ -155,10 +155,10 @@ class TaskChoice:
             raise OtherTask(f"{WITHDRAWN if kept.state == 'withdrawn' else REJECTED}the {kept}")
         if not self._has_chosen(run, kept.decision):
             self.forget()
-            _use_table(plan, Path(kept.decision.data), kept.decision.mapping)
+            _check_table(plan, Path(kept.decision.data), kept.decision.mapping)
             task = self._studies.unpack(kept)
             self._imports = StudyImports(place_of(task, Path())[0].parent, kept.study.modules)
-            sha256 = self._load(task, Path(kept.decision.data))
+            sha256 = self._load(task, Path(kept.decision.data), kept.decision.mapping)
             self._choice = Choice(run, kept.decision, sha256, kept.seed)
 
     def _use_own(self, plan: Plan, run: RunTask, related: list[KeptStudy]) -> None:
@@ -169,15 +169,17 @@ class TaskChoice:
         try:
             if self.has_only_studies:
                 raise OtherTask(_no_study(plan, run))
-            if task := self._own_task or registry.local_task(name):
+            if task := self._own.task or registry.local_task(name):
                 check_same_task(name, run, task)
         except OtherTask:
             if related:
                 raise OtherTask(_not_approved(plan, related)) from None
             raise
-        if plan.task.columns and self._studies and self._own_data:
-            _use_table(plan, self._own_data, read_mapping(self._studies.site_folder))
-        sha256 = "" if self._own_task is None else self._load(self._own_task, self._own_data)
+        mapping = self._own.mapping
+        if plan.task.columns and self._studies and self._own.data:
+            mapping = read_mapping(self._studies.site_folder)
+            _check_table(plan, self._own.data, mapping)
+        sha256 = self._load(self._own.task, self._own.data, mapping) if self._own.task else ""
         self._choice = Choice(run, None, sha256)
 
     def forget(self) -> None:
@@ -186,13 +188,11 @@ class TaskChoice:
         self._basis = None
         self._is_fresh = False
         registry.forget()
-        if self._studies is not None:
-            registry.use_mapping(None)
         if self._imports is not None:
             self._imports.close()
             self._imports = None
 
-    def _load(self, task: str, data: Path | None) -> str:
+    def _load(self, task: str, data: Path | None, mapping: TableMapping | None) -> str:
         """Returns the hash of the task's file."""
         file, _ = place_of(task, Path())
         with trying_to(f"read the task {file}"):
@@ -200,16 +200,15 @@ class TaskChoice:
         if objection := self._policy().objection_to_task(sha256):
             raise UserError(objection)
         try:
-            registry.use(task, data)
+            registry.use(task, data, mapping)
         except UserError:
             forget_all(file.parent)  # or the next study would import this one's modules
             raise
         return sha256
 
 
-def _use_table(plan: Plan, data: Path, mapping: TableMapping | None) -> None:
+def _check_table(plan: Plan, data: Path, mapping: TableMapping | None) -> None:
     """Raises: OtherTask if today's export does not fit the run's columns; UserError."""
-    registry.use_mapping(mapping)
     if not plan.task.columns:
         return
     with needs("data", "reading tables needs pyarrow"):

@@ -10,12 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluffle.schemas import (
-    ClientUpdate,
-    GlobalModel,
-    Tensors,
-    tensors_sha256,
-)
+from fluffle.schemas import ClientUpdate, GlobalModel, Tensors, tensors_sha256
 from fluffle.worker.services.answers import make_update
 from fluffle.worker.services.masker import masked_later
 from fluffle.worker.services.turn import Train

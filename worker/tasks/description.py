@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from fluffle.schemas import Plan, UserError
+from fluffle.schemas import Plan
 from fluffle.schemas.encoding import Encoding
-from fluffle.schemas.provenance import FIRST_RELEASE, DataDescription, ExampleFacts
+from fluffle.schemas.provenance import DataDescription, ExampleFacts
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.context import reading
 from fluffle.worker.data.declared import names_of
@@ -17,6 +17,7 @@ from fluffle.worker.data.facts import facts_of
 from fluffle.worker.data.readings import Reading, readings_of_run
 from fluffle.worker.data.structure import Examples, is_structured
 from fluffle.worker.data.summaries import summarised
+from fluffle.worker.tasks.earlier import check_order_of_classes
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 from fluffle.worker.tasks.torch.task import TorchTask
@@ -36,8 +37,7 @@ def describe(task: Task, earlier: DataDescription) -> DataDescription:
     examples = {part: task._read[part] for part in parts if part in task._read}
     lines = [description_of(pair).line for pair in examples.values()]
     readings = readings_of_run([*filter(None, lines)])
-    if earlier.read_as == FIRST_RELEASE and not earlier.files:
-        _check_order_of_classes(readings)
+    check_order_of_classes(earlier, readings)
     files = {name: one.facts for name, one in readings.items()}
     return DataDescription(
         read_as=earlier.read_as,
@@ -99,15 +99,3 @@ def facts_without_sites(plan: Plan) -> ExampleFacts:
         with users_code(own):
             facts = _facts_of_part(own, "dataset", examples_of(own, "dataset"), [])
     return facts.model_copy(update={"summaries": {}})  # those of made-up rows
-
-
-def _check_order_of_classes(readings: dict[str, Reading]) -> None:
-    """Raises: UserError if a script has read its files before it continued a run of release 0.1.0,
-    and the classes therefore have other numbers than in the run.
-    """
-    for name, one in readings.items():
-        if one.has_newer_order:
-            raise UserError(
-                f"{name}: this run began with release {FIRST_RELEASE}, which numbered the classes "
-                'in another order. To continue the run, read the data with class_order="text".'
-            )

@@ -19,6 +19,7 @@ from contextlib import contextmanager, nullcontext
 from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
+from typing import NamedTuple
 
 import numpy as np
 
@@ -33,13 +34,14 @@ from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.worker.data.context import reading
 from fluffle.worker.data.declared import names_of
 from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.data.readings import release_in_use, rules_in_use
+from fluffle.worker.data.readings import rules_in_use
 from fluffle.worker.data.structure import Examples
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.built_in import keras_tasks
 from fluffle.worker.tasks.built_in.synthetic import SyntheticLr
 from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
+from fluffle.worker.tasks.earlier import keep_order_of_batches
 from fluffle.worker.tasks.same_task import check_same_task, warn_if_named_otherwise
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
 
@@ -68,24 +70,34 @@ _log = logging.getLogger(__name__)
 #: The largest number of labels that a log message lists.
 _MAX_LABELS = 20
 _LOCK = threading.Lock()
-#: This process's ``--task`` and ``--data``. ``--task`` replaces the task that a plan names.
-_told: tuple[str | None, Path | None] = (None, None)
-#: How a site's data become the columns that a run declares.
-_mapping: TableMapping | None = None
+
+
+class LocalTask(NamedTuple):
+    """What the user of this process has chosen. It holds until the next call of ``use``."""
+
+    #: ``--task``, which replaces the task that a plan names.
+    task: str | None = None
+    data: Path | None = None
+    #: How a site's data become the columns that a run declares.
+    mapping: TableMapping | None = None
+
+
+_local = LocalTask()
 #: Whether a run has used the users' modules since ``use`` or ``forget``.
 _has_served = False
 
 
-def use(task: str | None = None, data: Path | None = None) -> None:
-    """Set the task and the data of this process (``--task`` and ``--data``). The local task
-    replaces the task that a plan names.
+def use(
+    task: str | None = None, data: Path | None = None, mapping: TableMapping | None = None
+) -> None:
+    """Set the ``LocalTask`` of this process.
 
     The call affects only tasks that are loaded later. If ``data`` is None, the environment variable
     ``FLUFFLE_TASK_DATA`` names the file or folder of the data. By default, the data are in the
     folder of the task's file.
     Raises: UserError if the task or the data does not exist.
     """
-    global _told, _has_served
+    global _local, _has_served
     if data is None and (place := os.environ.get(DATA)):
         data = Path(place)
     if task is not None:
@@ -93,17 +105,12 @@ def use(task: str | None = None, data: Path | None = None) -> None:
         class_in_file(task)
     if data is not None and not data.exists():
         raise UserError(f"there is no data at {data}")
+    chosen = LocalTask(task, data, mapping)
     with _LOCK:
-        if _told != (task, data):  # all runs of a sweep share one task if nothing changes here
+        if _local != chosen:  # all runs of a sweep share one task if nothing changes here
             _load.cache_clear()
-        _told = (task, data)
+        _local = chosen
         _has_served = False
-
-
-def use_mapping(mapping: TableMapping | None) -> None:
-    """Set the site's mapping for the tasks that are loaded later."""
-    global _mapping
-    _mapping = mapping
 
 
 def forget() -> None:
@@ -112,7 +119,8 @@ def forget() -> None:
     with _LOCK:
         _load.cache_clear()
         _class_in_run.cache_clear()
-        user_code.forget_all(user_code.place_of(_told[0], Path())[0].parent if _told[0] else None)
+        folder = user_code.place_of(_local.task, Path())[0].parent if _local.task else None
+        user_code.forget_all(folder)
         _has_served = False
 
 
@@ -123,8 +131,8 @@ def data_at(place: Path | None) -> Iterator[None]:
 
     place: a file or folder. None: as in ``use``. Raises: UserError if the place does not exist.
     """
-    global _told
-    before = _told
+    global _local
+    before = _local
     with restored(DATA):
         if place is not None:
             os.environ[DATA] = str(place.resolve())
@@ -133,17 +141,17 @@ def data_at(place: Path | None) -> Iterator[None]:
         try:
             yield
         finally:
-            _told = before
+            _local = before
 
 
-def in_use() -> tuple[str | None, Path | None]:
-    """Returns the task and the data that ``use`` has set."""
-    return _told
+def in_use() -> LocalTask:
+    """Returns what ``use`` has set."""
+    return _local
 
 
 def given_data() -> Path | None:
     """Returns the absolute path of this process's ``--data``; None without this option."""
-    return _told[1] and _told[1].resolve()
+    return _local.data and _local.data.resolve()
 
 
 def prepare(name: str, progress: Progress, code: Path | None = None) -> None:
@@ -155,7 +163,7 @@ def prepare(name: str, progress: Progress, code: Path | None = None) -> None:
 
 def open_data(plan: Plan) -> Task:
     """Load a site's task, which must come from a file, and read its data. Raises: UserError."""
-    if _told[0] is None and not user_code.is_custom(plan.task.name):
+    if _local.task is None and not user_code.is_custom(plan.task.name):
         raise UserError(
             f"the task of this run, {plan.task.name}, has its own data, but a site must train on "
             "the site's data. Start the site with a task file: --task FILE.py:Class"
@@ -206,7 +214,7 @@ def load_task(plan: Plan, is_shared: bool = True) -> Task:
             kind = task_class(name, plan.code)
         else:
             kind = _class_in_run(name, plan.run, local)
-        data = _told[1] or plan.data
+        data = _local.data or plan.data
         rules = rules_in_use(), None if kind in TASKS.values() else plan.run
         load = _load if is_shared else _load.__wrapped__
         table = plan.task
@@ -220,9 +228,9 @@ def local_task(name: str) -> str | None:
     ``PATH/FILE.py:Class``. None if it has no such file.
     """
     folder = os.environ.get(FOLDER)
-    if _told[0] is None and folder and is_in_file(name) and "/" not in name:
+    if _local.task is None and folder and is_in_file(name) and "/" not in name:
         return os.path.join(folder, name)
-    return _told[0]
+    return _local.task
 
 
 @lru_cache(maxsize=64)
@@ -268,20 +276,19 @@ def _load(
         JOURNAL.log_lines()
     task.validation_share = table.validation or 0.0
     task._fluffle_stratify = table.stratify
-    task._fluffle_mapping = _mapping
+    task._fluffle_mapping = _local.mapping
     task._fluffle_positive = table.positive
     file = user_code.file_of(kind)
     task.data_dir = data or (file.parent if file.exists() else Path.cwd())
     task.code_dir = code
-    if release_in_use() is not None:  # these releases did not keep the order of batches
-        task.sorts_batches = True
+    keep_order_of_batches(task)
     return task
 
 
 def task_class(name: str, code: Path | None = None) -> type[Task]:
     """Returns the class of a task, without creating the task. Raises: UserError."""
-    if _told[0] is not None:
-        return class_in_file(_told[0])
+    if _local.task is not None:
+        return class_in_file(_local.task)
     if (found := TASK.find(name, code)) is None:
         check_name(name)
     return _checked(found, *source_of(name))

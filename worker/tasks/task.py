@@ -24,20 +24,13 @@ from fluffle.worker.aliases import LossOrMetric, Nested
 from fluffle.worker.data.alignment import aligned, description_of, has_names
 from fluffle.worker.data.batches import are_batches, batched, out_of_batches
 from fluffle.worker.data.client_data import ClientData, one_for_each
-from fluffle.worker.data.declared import (
-    names_of,
-)
+from fluffle.worker.data.declared import names_of
 from fluffle.worker.data.description import described
 from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.partitions import noisy, partition, tell_of_others
 from fluffle.worker.data.spellings import are_numbers, places_among
 from fluffle.worker.data.splits import validation_examples
-from fluffle.worker.data.structure import (
-    Examples,
-    count_of,
-    leaves,
-    mapped,
-)
+from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
 from fluffle.worker.datasets import Progress
 from fluffle.worker.tasks.usable import first_usable_client
 

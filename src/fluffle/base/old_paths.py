@@ -94,6 +94,7 @@ MOVED = {
     "worker.checks.dry_run": "worker.engines.dry_run",
     "worker.engines.cards": "worker.engines.gpus",
     "worker.engines.room": "worker.engines.capacity",
+    "worker.files.dropping": "worker.files.remedies",
     "worker.tasks.accuracy": "worker.tasks.keras.accuracy",
     "worker.tasks.batches": "worker.data.batches",
     "worker.tasks.builtin": "worker.tasks.built_in.keras_tasks",

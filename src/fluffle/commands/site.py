@@ -319,7 +319,6 @@ def _train_once(
     from fluffle.sites.trial import dry_run
     from fluffle.worker.files.mapping_file import read_mapping
     from fluffle.worker.site.study_imports import StudyImports
-    from fluffle.worker.tasks.registry import use_mapping
 
     folder = site.folder
     approved = None
@@ -339,9 +338,9 @@ def _train_once(
         raise UserError(objection)
     code = Path(site.task.rpartition(":")[0]).parent
     with closing(StudyImports(code, approved.study.modules if approved else ())):
-        options.use_task(site.task, Path(site.data) if site.data else None, 1)
         decision = approved.decision if approved else None
-        use_mapping(decision.mapping if decision else read_mapping(folder))
+        mapping = decision.mapping if decision else read_mapping(folder)
+        options.use_task(site.task, Path(site.data) if site.data else None, 1, mapping)
         return dry_run(site, policy, experiment, approved)
 
 

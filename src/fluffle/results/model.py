@@ -107,7 +107,7 @@ def _language_task(task: str, stage: Stage, folder: Path, places: Places) -> typ
     from fluffle.worker.tasks.registry import in_use
 
     copy = folder / CODE / "LanguageTask.py"
-    if task != f"{HERE}:{copy.stem}" or not copy.is_file() or in_use()[0] is not None:
+    if task != f"{HERE}:{copy.stem}" or not copy.is_file() or in_use().task is not None:
         return None
     from fluffle.worker.language.description import ARGUMENTS
     from fluffle.worker.language.task import task_of_copy

@@ -51,10 +51,10 @@ class EvaluationMode:
             metrics = watch.run(evaluate)
         self._calls = watch.calls
         self._watches = self._may_vary or not watch.is_careful()
-        self._tell(watch)
+        self._report(watch)
         return metrics
 
-    def _tell(self, watch: Watch) -> None:
+    def _report(self, watch: Watch) -> None:
         if watch.has_corrected:
             self._warn(
                 "evaluate() does not call model.eval(), so Fluffle turns training mode off. Call "

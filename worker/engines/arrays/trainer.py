@@ -28,11 +28,11 @@ from fluffle.schemas.tensors import (
     model_groups,
     spec,
 )
-from fluffle.worker.data.readings import release_in_use
 from fluffle.worker.engines.arrays.generators import Seeding
 from fluffle.worker.engines.arrays.torch_mode import EvaluationMode
 from fluffle.worker.tasks.arrays import ArrayTask
 from fluffle.worker.tasks.by_client import ByClient, Indices
+from fluffle.worker.tasks.earlier import users_arguments
 from fluffle.worker.tasks.named_arrays import (
     as_tensor,
     bits_of,
@@ -73,7 +73,8 @@ class _Shared:
 def begin_run(task: ArrayTask, training: TrainingTable) -> _Shared:
     """Give the task the settings of a new run. The runs of a sweep may share one task."""
     arguments = accepted(task.train, epochs=training.epochs).keys() - _own_defaults(task)
-    if "epochs" in arguments & _with_defaults(task) and not release_in_use():
+    optional = arguments & _with_defaults(task)
+    if "epochs" in optional - users_arguments(optional):
         _log.info(
             f"Fluffle sets the argument epochs of {type(task).__name__}.train (training.epochs)."
         )
@@ -181,9 +182,8 @@ class ArrayTrainer:
         for name in _own_defaults(self._task) & orders.keys():
             if not orders[name]:
                 del arguments[name]
-        if release_in_use():  # before 0.3.0, these arguments were the user's own
-            for name in _with_defaults(self._task) & orders.keys():
-                arguments.pop(name, None)
+        for name in users_arguments(_with_defaults(self._task)):
+            arguments.pop(name, None)
         needed = {
             "extras": extras,
             "steps": job.steps,
@@ -370,11 +370,7 @@ def _with_defaults(task: ArrayTask) -> set[str]:
 def _own_defaults(task: ArrayTask) -> set[str]:
     """Returns the arguments of ``train`` that have a value of their own, such as ``steps=10``."""
     known = _parameters_of(getattr(task.train, "__func__", task.train))
-    return {
-        name
-        for name, one in known.items()
-        if one.default is not None and one.default is not one.empty
-    }
+    return {name for name in _with_defaults(task) if known[name].default is not None}
 
 
 @lru_cache(maxsize=4)  # a signature takes longer than a small update's arithmetic

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import jax
 
@@ -29,9 +28,6 @@ from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import new_model
 from fluffle.worker.training.keras.over_all import try_metrics
 from fluffle.worker.training.keras.variables import has_own
-
-if TYPE_CHECKING:
-    pass
 
 
 def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:

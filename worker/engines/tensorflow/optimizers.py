@@ -8,7 +8,7 @@ new state, because a state belongs to one client's turn.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import tensorflow as tf
 
@@ -16,9 +16,6 @@ from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.training.keras.optimizers import build, of_keras
-
-if TYPE_CHECKING:
-    pass
 
 
 def make(table: TrainingTable, variables: Sequence[Variable]) -> _Fused | OfKeras:

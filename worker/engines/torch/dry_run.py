@@ -39,11 +39,7 @@ from fluffle.worker.engines.torch.try_outputs import (
     doubt_counted,
     doubt_outputs,
 )
-from fluffle.worker.engines.torch.understood import (
-    check_label,
-    log_label,
-    log_training_step,
-)
+from fluffle.worker.engines.torch.understood import check_label, log_label, log_training_step
 from fluffle.worker.engines.torch.weights import Weights, new_model
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task, examples_of

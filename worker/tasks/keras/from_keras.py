@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fluffle.schemas import UserError
 from fluffle.worker.data.batches import are_batches, out_of_batches
 from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.declared import owners_among
 from fluffle.worker.data.structure import Examples
 from fluffle.worker.tasks.keras.clone import twin_of
 from fluffle.worker.tasks.task import Task
@@ -54,17 +55,7 @@ def keras_task(
     Raises: UserError for a model of another framework. If the model cannot be copied, the
         error comes later, in the run.
     """
-    if not callable(model) or (hasattr(model, "state_dict") and not hasattr(model, "get_weights")):
-        raise UserError(
-            "keras_task takes a Keras model or a function that makes one, not a "
-            f"{type(model).__name__}. For other frameworks see docs/frameworks.md, or write a "
-            "task with fluffle init --kind pytorch or sklearn."
-        )
-    if not isinstance(class_weight, Mapping | None):
-        raise UserError(
-            f"class_weight={class_weight!r} must be a dict with the weight of each class, such as "
-            "{0: 1.0, 1: 2.5}"
-        )
+    _check_types(model, class_weight)
     own: dict[str, Any] = {}
     if isinstance(test, ClientData):
         if isinstance(train, ClientData):
@@ -111,13 +102,25 @@ def keras_task(
     return type("KerasTask", (Task,), own)
 
 
+def _check_types(model: object, class_weight: object) -> None:
+    if not callable(model) or (hasattr(model, "state_dict") and not hasattr(model, "get_weights")):
+        raise UserError(
+            "keras_task takes a Keras model or a function that makes one, not a "
+            f"{type(model).__name__}. For other frameworks see docs/frameworks.md, or write a "
+            "task with fluffle init --kind pytorch or sklearn."
+        )
+    if not isinstance(class_weight, Mapping | None):
+        raise UserError(
+            f"class_weight={class_weight!r} must be a dict with the weight of each class, such as "
+            "{0: 1.0, 1: 2.5}"
+        )
+
+
 def _as_in(train: ClientData, test: ClientData) -> NDArray[Any] | None:
     """Returns the owner of each test example. Owners have the same numbers as in ``train``."""
     if train.owners is None or test.owners is None:
         return None
-    place = {name: number for number, name in enumerate(train.clients)}
-    numbers = np.array([place.get(name, -1) for name in test.clients], np.int32)
-    return np.take(numbers, test.owners)
+    return owners_among(train.clients, test.clients, test.owners)
 
 
 def _prepared(task: Task, model: Any, pair: Pair, part: str) -> Pair:

@@ -19,6 +19,7 @@ from fluffle.worker.data import earlier
 from fluffle.worker.data.alignment import description_of, in_order_of, joined_description
 from fluffle.worker.data.client_data import ClientData
 from fluffle.worker.data.comparison import compare, refuse
+from fluffle.worker.data.declared import owners_among
 from fluffle.worker.data.description import Described, Description, described
 from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
 from fluffle.worker.data.summaries import doubts_about_clients
@@ -111,9 +112,7 @@ def owners_as_in(train: Part, test: Part) -> NDArray[Any] | None:
     """Returns the owner of each test example. Owners have the same numbers as in ``train``."""
     if train.owners is None or test.owners is None:
         return None
-    place = {name: number for number, name in enumerate(train.clients)}
-    numbers = np.array([place.get(name, -1) for name in test.clients], np.int32)
-    return np.take(numbers, test.owners)
+    return owners_among(train.clients, test.clients, test.owners)
 
 
 def _by_client(data: Any) -> dict[str, Any]:
