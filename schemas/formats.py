@@ -3,8 +3,8 @@
 If you change a format so that earlier releases cannot read it, increase the format's number. With
 each new number, add a row to docs/releasing.md, and add files of the previous release to
 ``tests/stored``. Experiment files, sites' folders and audit logs have no format number. Instead,
-their keys are checked by name, and no key ever gets a new meaning. ``fluffle.schemas.earlier`` reads
-the experiments in earlier ledgers.
+their keys are checked by name, and no key ever gets a new meaning. ``fluffle.schemas.earlier``
+reads the experiments in earlier ledgers.
 """
 
 from __future__ import annotations
