@@ -20,7 +20,7 @@ from fluffle.schemas.transforms.base import Transform
 from fluffle.schemas.transforms.rounding import QuantiseBlocks
 
 #: Smaller tensors, such as biases and the scales of norms, save little and stay exact.
-_MIN_VALUES = 256
+_LEAST_VALUES = 256
 #: For each rounded tensor, an empty one with its dtype, and with its shape after a leading 0.
 _LIKE = "rounded_from/"
 
@@ -85,6 +85,6 @@ def _to_round(model: GlobalModel) -> Tensors:
         if name.startswith("trainable/")
         and is_float(array)
         and 8 * array.itemsize > bits
-        and array.size >= _MIN_VALUES
+        and array.size >= _LEAST_VALUES
         and array.ndim < MAX_RANK
     }
