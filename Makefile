@@ -42,9 +42,10 @@ ifneq ($(EXTRA),$(filter cpu gpu,$(EXTRA)))
 $(error EXTRA must be cpu or gpu, not $(EXTRA))
 endif
 
-# pytest ENVIRONMENT: runs the tests with a RabbitMQ server.
+# pytest ENVIRONMENT: runs the tests with a RabbitMQ server. Idle threads of OpenMP and OpenBLAS sleep,
+# because their spinning would slow down the other tests.
 pytest = variables=$$(scripts/provide-rabbitmq) && env $$variables TMPDIR=$$(scripts/quick-folder) \
-  $(1)/bin/pytest -n $(PARALLEL) --dist worksteal
+  OMP_WAIT_POLICY=passive OPENBLAS_THREAD_TIMEOUT=4 $(1)/bin/pytest -n $(PARALLEL) --dist worksteal
 WITH_THOROUGH := -m 'not (compose or cluster or nightly)'
 
 .DEFAULT_GOAL := help
