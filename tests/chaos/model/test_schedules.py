@@ -88,3 +88,9 @@ def test_a_schedule_is_shrunk_to_the_faults_that_matter() -> None:
 def test_two_clients_without_faults_lose_no_update() -> None:
     """One client's first update is by chance a hundredth of the other's."""
     assert World(158, []).run() == []
+
+
+def test_a_client_counts_again_if_it_was_judged_beside_one_very_short_update() -> None:
+    world = World(1285, [], trace=True)
+    assert world.run() == []
+    assert sum("rejected a message (too_long" in line for line in world.history) == 1

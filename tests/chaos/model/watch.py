@@ -245,6 +245,13 @@ class Watch:
             return False
         if reason in ("no_examples", "too_many_examples"):
             return message.client == self._world.bad_client
+        if reason == "too_long":
+            # random_k may keep only a number that is almost 0. If such an update alone has made
+            # version 1, nothing shows whether it or the next one is the outlier.
+            steps = self._world.setting.experiment.update_steps
+            is_drawn = any(step.kind == "random_k" for step in steps)
+            has_second = self._has("updates WHERE version = 1 AND position > 0")
+            return is_drawn and message.base_version <= 1 and not has_second
         if reason == "superseded":
             return self._keeps_state
         if reason == "repeated":
