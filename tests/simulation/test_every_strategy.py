@@ -14,6 +14,7 @@ from fluffle.aggregator.verify import replay, verify
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.simulation.virtual import VirtualRun
+from fluffle.worker.engines.reuse import Trainers
 from fluffle.worker.tasks import registry
 from tests.toy import write_toy
 
@@ -44,6 +45,12 @@ def test_it_learns_and_its_run_is_verified_and_replayed(name: str, tmp_path: Pat
     learn(name, tmp_path / "run", "clouds.py:Clouds")
 
 
+@pytest.fixture(scope="module")
+def trainers() -> Trainers:
+    """As in a sweep, strategies that ask the same of their clients share one compiled training."""
+    return Trainers()
+
+
 @pytest.mark.parametrize(
     "name",
     [
@@ -53,11 +60,12 @@ def test_it_learns_and_its_run_is_verified_and_replayed(name: str, tmp_path: Pat
         for name in strategies()
     ],
 )
-def test_it_learns_digits_with_tensorflow(name: str, tmp_path: Path) -> None:
-    learn(name, tmp_path, "digits-lr")
+def test_it_learns_digits_with_tensorflow(name: str, tmp_path: Path, trainers: Trainers) -> None:
+    learn(name, tmp_path, "digits-lr", trainers=trainers.of)
+    trainers.end()
 
 
-def learn(name: str, folder: Path, task: str) -> None:
+def learn(name: str, folder: Path, task: str, **how: Any) -> None:
     """A run of a hundred updates ends with a good model and a ledger that can be replayed."""
     # Given ten clients in flight whose durations differ
     aggregation = {"strategy": name, "quorum": 5, "keep_updates": True, **PARAMETERS.get(name, {})}
@@ -72,7 +80,7 @@ def learn(name: str, folder: Path, task: str) -> None:
     experiment = Experiment.model_validate(document)
 
     # When a hundred of their updates have been counted
-    VirtualRun(RunContext(experiment, folder, run_id="run"), slots=1).run()
+    VirtualRun(RunContext(experiment, folder, run_id="run"), slots=1, **how).run()
 
     # Then the model is right more often than not, and the run is what its ledger says
     ledger = LedgerReader(folder)

@@ -23,13 +23,21 @@ from fluffle.aggregator.verify import verify
 from fluffle.base.toml_text import to_toml
 from fluffle.simulation.checkpoints import CHECKPOINT
 from fluffle.simulation.schedule import EVERY
-from tests.simulation.stopping import TABLES, experiment, record, start, trained
+from tests.simulation.stopping import TABLES, TASK, experiment, record, start, trained
 
 IN_FLIGHT = TABLES["participation"]["concurrency"]
 
 
 def run(out: str, **keys: Any) -> fl.Run:
     return fl.run(TABLES, out=out, clock="virtual", progress=False, slots=2, **keys)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> list[Any]:
+    """The record of a run of ``TABLES`` that has never stopped."""
+    folder = tmp_path_factory.mktemp("undisturbed")
+    (folder / "walk.py").write_text(TASK)
+    return record(run(str(folder / "whole"), code=folder).folder)
 
 
 def command(signals: dict[int, int], versions: int, **environment: str) -> Callable[[], Any]:
@@ -103,13 +111,13 @@ def test_a_finished_run_continues_to_a_higher_limit(
 
 @pytest.mark.slow
 def test_what_processes_have_begun_continues_in_threads(
-    here: Path, caplog: pytest.LogCaptureFixture
+    here: Path, undisturbed: list[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     fl.run(TABLES, out="parts", clock="virtual", progress=False, workers=2, versions=6)
     with caplog.at_level("INFO", "fluffle"):
         parts = run("parts")
     assert "resuming at version 5" in caplog.text
-    assert record(parts.folder) == record(run("whole").folder)
+    assert record(parts.folder) == undisturbed
 
 
 def test_a_finished_run_that_is_asked_for_again_stays_as_it_is(here: Path) -> None:
@@ -163,6 +171,7 @@ def test_it_says_why_it_begins_again(
     change: Callable[[Path], None] | None,
     keys: dict[str, Any],
     why: str,
+    undisturbed: list[Any],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     run("parts", versions=6)
@@ -171,7 +180,7 @@ def test_it_says_why_it_begins_again(
     with caplog.at_level("INFO", "fluffle"):
         parts = run("parts", **keys)
     assert f"from the beginning, because {why}" in caplog.text
-    assert record(parts.folder) == record(run("whole", **keys).folder)
+    assert record(parts.folder) == (record(run("whole", **keys).folder) if keys else undisturbed)
     assert not (parts.folder / RECORDED).exists()
 
 
@@ -334,12 +343,14 @@ def test_a_selection_may_return_numpys_strings(here: Path) -> None:
 @pytest.mark.parametrize(
     ("share", "is_sealed"), [(0, False), (0.001, False), (0.9, False), (0, True), (0.5, True)]
 )
-def test_a_ledger_that_was_cut_off_is_replaced(here: Path, share: float, is_sealed: bool) -> None:
+def test_a_ledger_that_was_cut_off_is_replaced(
+    here: Path, share: float, is_sealed: bool, undisturbed: list[Any]
+) -> None:
     parts = run("parts", versions=6).folder
     if not is_sealed:
         (parts / "ledger.sha256").unlink()
     os.truncate(parts / "ledger.sqlite", int((parts / "ledger.sqlite").stat().st_size * share))
-    assert record(run("parts").folder) == record(run("whole").folder)
+    assert record(run("parts").folder) == undisturbed
 
 
 def test_verify_notices_that_the_ledger_has_lost_its_versions(here: Path) -> None:

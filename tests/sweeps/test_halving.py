@@ -148,9 +148,9 @@ def test_a_task_without_validation_examples_ends_it_at_the_first_run(toy: Path) 
 
 
 def test_rungs_may_be_virtual_seconds(toy: Path) -> None:
-    done = sweep(
-        toy, halving=fl.Halving(10, 2, by="seconds"), versions=10_000, max_minutes=1.0, seeds=1
-    )
+    halving = fl.Halving(10, 2, by="seconds")
+    # Without a latency, the fastest client would send thousands of updates.
+    done = sweep(toy, halving=halving, versions=10_000, max_minutes=1.0, seeds=1, latency_s=0.5)
     by_rate = {row["parameters"]["rate"]: row for row in done.table_rows()}
     assert by_rate[0.1]["stopped_at"] == "15 s"
     assert by_rate[0.1]["time_s"] == pytest.approx(15, abs=3)
@@ -159,7 +159,7 @@ def test_rungs_may_be_virtual_seconds(toy: Path) -> None:
 
 def test_a_setting_that_is_too_slow_for_the_first_rung_has_not_failed(toy: Path) -> None:
     halving = fl.Halving(10, 2, by="seconds")
-    grid = {"devices.latency_s": [0.1, 20.0]}
+    grid = {"devices.latency_s": [0.5, 20.0]}
     done = sweep(toy, grid, halving=halving, versions=10_000, max_minutes=0.5, seeds=1)
     assert done.failed == {}
     quick, slow = done.rows()

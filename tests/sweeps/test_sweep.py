@@ -153,7 +153,7 @@ def test_a_grid_may_have_tables(toy: Path) -> None:
 
 def test_ctrl_c_ends_a_sweep_that_goes_on_with_the_same_call(toy: Path) -> None:
     # Given a sweep of which a run takes long
-    long = {"versions": 120, "every_updates": 300}
+    long = {"versions": 40, "every_updates": 300}
 
     def interrupt() -> None:
         while not list(Path().glob("s/*/events.jsonl")):
@@ -173,7 +173,7 @@ def test_ctrl_c_ends_a_sweep_that_goes_on_with_the_same_call(toy: Path) -> None:
 def test_a_sweep_that_was_killed_goes_on_with_several_processes(toy: Path) -> None:
     # Given a sweep that is killed while it runs
     command = [sys.executable, "-m", "fluffle", "sweep", str(toy), "--grid", "quorum=2,3",
-               "--seeds", "4", "--out", "s", "--set", "experiment.versions=300"]  # fmt: skip
+               "--seeds", "4", "--out", "s", "--set", "experiment.versions=60"]  # fmt: skip
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     while not (Path("s") / PLAN).exists() or not any(
         status_of(Path("s") / cell.folder) == "finished" for cell in load_plan(Path("s")).cells
@@ -355,6 +355,7 @@ def test_settings_with_names_have_them_in_tables_figures_and_folders(toy: Path) 
 
 
 @pytest.mark.usefixtures("few")
+@pytest.mark.parametrize("thorough", [False], ids=["two figures"])
 def test_separate_runs_get_names_in_their_order(toy: Path) -> None:
     sweep(toy, {"quorum": [2, 3]}, seeds=1)
     named = ["--name", "Few", "--name", "More"]
