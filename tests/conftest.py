@@ -125,13 +125,21 @@ def own_task() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def rabbitmq() -> Iterator[Node | Container]:
-    """A running server: a private node, or the one in the container."""
+def shared_server() -> Iterator[Node | Container]:
+    """A private node, or the one in the container."""
     if os.environ.get(CONTAINER):
         yield Container(os.environ[CONTAINER])
     else:
         with Node() as node:
             yield node
+
+
+@pytest.fixture(scope="module")
+def rabbitmq(shared_server: Node | Container) -> Iterator[Node | Container]:
+    """A running server. It is cleared after each file, because even idle queues cost time."""
+    yield shared_server
+    if isinstance(shared_server, Node) and not shared_server.has_connections():
+        shared_server.clear()
 
 
 @pytest.fixture(scope="session")

@@ -38,6 +38,9 @@ class Node(node.Node):
         here["PATH"] = f"{programs}:{here['PATH']}"
         return subprocess.run(["sh", "-e"], input=script, env=here, capture_output=True, text=True)
 
+    def has_connections(self) -> bool:
+        return bool(self.ctl("list_connections", "--no-table-headers").strip())
+
     def clear(self) -> None:
         """Remove everything from the server: queues, policies and users."""
         self.ctl("delete_vhost", "/")

@@ -77,6 +77,7 @@ class Rabbitmqctl:
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _START, real, folder / "code", _ERLANG],
             env={**environment, "RABBITMQ_SCRIPTS_DIR": str(real), "SERVE": _SERVE},
+            cwd=folder,  # the current one may be a test's, which is deleted sooner
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
