@@ -51,6 +51,19 @@ class Clouds(ArrayTask):
         scores = np.exp(x @ weights["w"] + weights["b"])
         return scores / scores.sum(axis=1, keepdims=True)
 '''
+#: Follows ``TASK`` in a file. Its turns are long enough for processes to be ended meanwhile.
+SLOW = """
+import time
+
+class Slow(Clouds):
+    def __init__(self, clients, partition, seed, seconds=0.1):
+        super().__init__(clients, partition, seed)
+        self.seconds = seconds
+
+    def train(self, weights, client, rng, state):
+        time.sleep(self.seconds)
+        return super().train(weights, client, rng, state)
+"""
 
 TABLES: dict[str, Any] = {
     "experiment": {"name": "toy", "versions": 8},

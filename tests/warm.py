@@ -17,6 +17,25 @@ with lean():
 # Build the models of all tables in advance, which takes a third of a second.
 import_module("fluffle.schemas").Experiment()
 
-for name in ("commands.app", "runner.services", "aggregator.service", "simulation.virtual"):
+# Without these, each service would spend half of its start on imports.
+for name in (
+    "aggregator.service",
+    "aggregator.verify",
+    "broker.rabbitmq.broker",
+    "broker.trace_settings",
+    "commands.reside",
+    "commands.service",
+    "monitor.metrics",
+    "monitor.probes",
+    "runner.initial_weights",
+    "runner.launch",
+    "runner.services",
+    "simulation.virtual",
+    "sites.proposals",
+    "sites.runnable",
+    "sites.scales",
+    "worker.site.service",
+):
     import_module(f"fluffle.{name}")
+import_module("tests.forked")
 typer.main.get_command(import_module("fluffle.commands.app").app)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
@@ -51,7 +51,13 @@ def test_what_outlasts_a_server_is_said(
 @pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_a_turn_outlasts_the_servers_timeout_where_queues_have_their_own() -> None:
+def test_a_turn_outlasts_the_servers_timeout_where_queues_have_their_own(
+    rabbitmq: Node, federation: str
+) -> None:
+    with closing(RabbitMQBroker(rabbitmq.url, federation).aggregator()) as port:
+        assert port.lead(20)
+        if too_short(LONG, port.server_version):
+            pytest.skip(f"RabbitMQ {port.server_version} knows one timeout for all queues")
     # Given a server that takes unacked messages back after five seconds (it looks once a minute),
     # and a worker that trains for longer than that
     with Node(settings={"consumer_timeout": "5000"}) as node, ExitStack() as stack:
@@ -59,8 +65,6 @@ def test_a_turn_outlasts_the_servers_timeout_where_queues_have_their_own() -> No
         leader = broker.aggregator()
         stack.callback(leader.close)
         assert leader.lead(20)
-        if not too_short(LONG, "3.10") or too_short(LONG, leader.server_version):
-            pytest.skip(f"RabbitMQ {leader.server_version} knows one timeout for all queues")
         leader.assign([Envelope(b"turn")], 600)
         worker, other = (broker.worker(name, 1) for name in ("w", "other"))
         stack.callback(worker.close)

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.processes import EXPERIMENT, RESTING, Start, Started
+from tests.integration.processes import EXPERIMENT, IN_NUMPY, RESTING, Start, Started
+from tests.toy import SLOW, TASK
 
 
 @pytest.fixture
@@ -37,4 +38,18 @@ def experiment(tmp_path: Path) -> Path:
 def resting(tmp_path: Path) -> Path:
     path = tmp_path / "resting.toml"
     path.write_text(RESTING)
+    return path
+
+
+@pytest.fixture
+def clouds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Workers, and experiments in ``tmp_path``, find the tasks of ``tests.toy`` in clouds.py."""
+    (tmp_path / "clouds.py").write_text(TASK + SLOW)
+    monkeypatch.setenv("FLUFFLE_TASK", str(tmp_path))
+
+
+@pytest.fixture
+def in_numpy(clouds: None, tmp_path: Path) -> Path:
+    path = tmp_path / "numpy.toml"
+    path.write_text(IN_NUMPY)
     return path

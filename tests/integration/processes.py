@@ -60,6 +60,20 @@ deadline_s = 120.0
 every_updates = 30
 examples = 1000
 """
+#: For tests of the services, which treat all engines alike: a turn waits instead of computing.
+IN_NUMPY = """
+[experiment]
+name = "test"
+versions = 40
+[task]
+name = "clouds.py:Slow"
+clients = 10
+[aggregation]
+quorum = 3
+deadline_s = 120.0
+[evaluation]
+every_updates = 30
+"""
 
 
 class Started:
@@ -132,11 +146,15 @@ def wait_until(
 ) -> None:
     """Until it is true; fails early where somebody who should run has ended."""
     deadline = time.monotonic() + patience_s
+    began = time.thread_time()
     while not true():
         for one in running:
             assert one.process.poll() is None, one.output
         assert time.monotonic() < deadline, [one.output for one in running]
-        time.sleep(0.02)
+        # A costly look, such as a whole command, must not take a core from those who are awaited.
+        cost_s = time.thread_time() - began
+        time.sleep(min(0.02 + 10 * cost_s, 0.5))
+        began = time.thread_time()
 
 
 def verified(start: Start, folder: Path, *more: str) -> str:

@@ -124,7 +124,7 @@ def test_what_no_worker_can_train_is_refused_before_the_run(
 @pytest.mark.tensorflow
 @pytest.mark.rabbitmq
 def test_a_model_too_large_for_the_broker_is_found_at_version_0(
-    start: Start, rabbitmq: Node, experiment: Path, tmp_path: Path
+    start: Start, experiment: Path, tmp_path: Path
 ) -> None:
     # Given one that takes less than the shortest part
     with Node(settings={"max_message_size": "60000"}) as small:

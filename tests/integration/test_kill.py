@@ -9,19 +9,17 @@ import pytest
 from fluffle.broker.admin.node import Node
 from tests.integration.processes import Start, verified, version, wait_for_version
 
-#: tests/chaos/processes kills both as well, among other things.
-pytestmark = [
-    *(pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow, pytest.mark.thorough),
-]
+#: tests/chaos/processes kills both as well, with Keras and among other things.
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.thorough]
 
 
 def test_an_aggregator_killed_in_the_middle_is_started_again_and_the_run_goes_on(
-    start: Start, rabbitmq: Node, federation: str, experiment: Path, tmp_path: Path
+    start: Start, rabbitmq: Node, federation: str, in_numpy: Path, tmp_path: Path
 ) -> None:
     # Given a run of an aggregator, a worker and an evaluator
     out = tmp_path / "out"
     where = ("--broker", rabbitmq.url, "--federation", federation)
-    lead = ("aggregator", experiment, *where, "--out", out, "--json")
+    lead = ("aggregator", in_numpy, *where, "--out", out, "--json")
     aggregator = start(*lead)
     worker = start("worker", *where, "--slots", 2, "--name", "worker")
     start("evaluator", *where)
@@ -41,13 +39,13 @@ def test_an_aggregator_killed_in_the_middle_is_started_again_and_the_run_goes_on
 
 
 def test_a_worker_killed_in_the_middle_gives_its_turn_back(
-    start: Start, rabbitmq: Node, federation: str, experiment: Path, tmp_path: Path
+    start: Start, rabbitmq: Node, federation: str, in_numpy: Path, tmp_path: Path
 ) -> None:
     # Given two workers
     out = tmp_path / "out"
     where = ("--broker", rabbitmq.url, "--federation", federation)
     aggregator = start(
-        *("aggregator", experiment, *where, "--out", out, "--json"),
+        *("aggregator", in_numpy, *where, "--out", out, "--json"),
         *("--set", "evaluation.every_updates=0"),
     )
     workers = [start("worker", *where, "--name", f"worker-{i}") for i in range(2)]

@@ -11,7 +11,7 @@ import pytest
 from fluffle.broker.admin.node import Node
 from tests.integration.processes import Start, verified, version, wait_for_version, wait_until
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.usefixtures("clouds")]
 
 #: Turns of some seconds.
 EXPERIMENT = """
@@ -19,10 +19,9 @@ EXPERIMENT = """
 name = "leaving"
 versions = 1000000
 [task]
-name = "digits-lr"
+name = "clouds.py:Slow"
 clients = 2
-[training]
-epochs = 1000
+parameters = {seconds = 2.0}
 [aggregation]
 quorum = 1
 [evaluation]

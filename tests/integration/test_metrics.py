@@ -12,7 +12,7 @@ from fluffle.broker.admin.node import Node
 from tests.integration.processes import PATIENCE_S, Start, Started, verified, wait_for_version
 from tests.monitor.test_metrics import scrape
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
 
 
 def metrics_url(one: Started) -> str:
@@ -26,12 +26,12 @@ def metrics_url(one: Started) -> str:
 
 
 def test_every_service_serves_its_numbers_and_a_restarted_aggregator_goes_on_counting(
-    start: Start, rabbitmq: Node, federation: str, resting: Path, tmp_path: Path
+    start: Start, rabbitmq: Node, federation: str, in_numpy: Path, tmp_path: Path
 ) -> None:
     # Given a run of an aggregator, a worker and an evaluator that all serve metrics
     out = tmp_path / "out"
     where = ("--broker", rabbitmq.url, "--federation", federation, "--metrics-port", 0)
-    lead = ("aggregator", resting, *where, "--out", out, "--json")
+    lead = ("aggregator", in_numpy, *where, "--out", out, "--json")
     aggregator = start(*lead)
     worker = start("worker", *where, "--slots", 2, "--stay")
     evaluator = start("evaluator", *where, "--stay")
@@ -49,13 +49,13 @@ def test_every_service_serves_its_numbers_and_a_restarted_aggregator_goes_on_cou
                  "updates_received_bytes_total", "training_seconds_total"):  # fmt: skip
         assert 0 < before[f"fluffle_{name}"] <= after[f"fluffle_{name}"]
     assert after["fluffle_updates_counted_total"] >= 60
-    # And at the end the worker has trained every update that was counted, 1,000 examples each
+    # And at the end the worker has trained every update that was counted, 45 examples each
     assert aggregator.wait() == 0, aggregator.output
     summary = aggregator.summary()
     of_worker, of_evaluator = map(scrape, urls)
     trained = of_worker['fluffle_worker_turns_total{outcome="trained"}']
     assert trained >= summary["updates_counted"] == 120
-    assert of_worker["fluffle_worker_examples_total"] == 1000 * trained
+    assert of_worker["fluffle_worker_examples_total"] == 45 * trained
     assert of_worker["fluffle_worker_training_seconds_count"] == trained
     assert of_worker["fluffle_worker_received_bytes_total"] >= summary["bytes_down"] > 0
     assert of_worker["fluffle_worker_model_version"] == summary["versions"] == 40

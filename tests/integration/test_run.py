@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fluffle.broker import Envelope
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.node import Node, find_server
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
 from tests.integration.processes import (
@@ -19,6 +19,7 @@ from tests.integration.processes import (
     wait_for_version,
     wait_until,
 )
+from tests.toy import TASK
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
 
@@ -47,9 +48,11 @@ def test_an_embedded_run_learns_and_its_ledger_is_right(
     assert "ok: test-" in verified(start, tmp_path / "out")
 
 
+@pytest.mark.rabbitmq
 def test_a_run_on_a_private_rabbitmq_with_worker_processes(
-    start: Start, rabbitmq: Node, experiment: Path, tmp_path: Path
+    start: Start, experiment: Path, tmp_path: Path
 ) -> None:
+    find_server()  # without one, the test is skipped
     run = start(
         *("run", experiment, "--broker", "local", "--workers", 1, "--slots", 2, "--json"),
         *("--out", tmp_path / "out", "--set", "experiment.versions=10"),
@@ -158,7 +161,9 @@ def test_a_run_that_waited_for_another_has_its_workers_when_it_begins(
 def _small(folder: Path, versions: int) -> tuple[object, ...]:
     """A run of little work, in a folder of that name."""
     file = folder / f"{versions}.toml"
-    file.write_text(f"experiment.versions = {versions}\ntask = {{name = 'digits-lr', clients = 4}}")
+    (folder / "clouds.py").write_text(TASK)
+    task = "{name = 'clouds.py:Clouds', clients = 4}"
+    file.write_text(f"experiment.versions = {versions}\ntask = {task}")
     return file, "--out", folder / str(versions), "--set", "aggregation.quorum=2", "--json"
 
 

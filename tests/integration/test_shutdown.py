@@ -21,14 +21,14 @@ from tests.integration.processes import (
     wait_until,
 )
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.usefixtures("clouds")]
 
 EXPERIMENT = """
 [experiment]
 name = "leaving"
 versions = 1000000
 [task]
-name = "digits-lr"
+name = "clouds.py:Slow"
 clients = 6
 [participation]
 concurrency = 6

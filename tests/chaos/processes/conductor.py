@@ -69,16 +69,19 @@ class Conductor:
         folder: Path,
         nodes: Mapping[str, Node],
         whole: Callable[[], bool] = lambda: True,
+        owns_nodes: bool = True,
     ) -> None:
         """
         nodes: of the broker, by the names that faults know them by.
         whole: whether another node may fail now.
+        owns_nodes: whether ``close`` kills them.
         """
         self.folder = folder
         self.out = folder / "out"
         self.members: dict[str, Member] = {}
         self.nodes = nodes
         self._whole = whole
+        self._owns_nodes = owns_nodes
         self._down: set[str] = set()
         self._began = time.monotonic()
         self._undo: list[tuple[float, str, Callable[[], object]]] = []
@@ -119,8 +122,9 @@ class Conductor:
                 member.started.wait()
             if member.proxy is not None:
                 member.proxy.close()
-        for node in self.nodes.values():
-            node.kill()
+        if self._owns_nodes:
+            for node in self.nodes.values():
+                node.kill()
 
     # ---- the run
 

@@ -1,5 +1,5 @@
 """Fixtures for chaos with real processes."""
 
-from tests.integration.conftest import start
+from tests.integration.conftest import clouds, start
 
-__all__ = ["start"]
+__all__ = ["clouds", "start"]

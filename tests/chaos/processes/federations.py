@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 from tests.broker.cluster.nodes import Cluster
 from tests.chaos import sceptic
@@ -17,6 +19,7 @@ from tests.chaos.processes.faults import AGGREGATOR, BROKER, NODES, WORKERS
 from tests.forked import PARENT
 from tests.integration.processes import Start, verified
 from tests.node import Node
+from tests.toy import TASK
 
 #: Turns of a second or so, most of it waiting; a version needs all six of them. It goes on until
 #: it is told after which version to stop.
@@ -92,6 +95,17 @@ def federation(
     node = Node(folder / "node", settings=settings)
     node.start()
     with _at_work(Conductor(seed, folder, {BROKER: node}), experiment) as conductor:
+        yield conductor
+
+
+@contextmanager
+def numpy_federation(seed: int, experiment: str, server: Node) -> Iterator[Conductor]:
+    """The same for faults of the aggregator: a task in NumPy, and an empty server that stays."""
+    folder = Path(tempfile.mkdtemp(prefix="fluffle-chaos-"))
+    (folder / "clouds.py").write_text(TASK)
+    experiment = experiment.replace("digits-lr", "clouds.py:Clouds")
+    conductor = Conductor(seed, folder, {BROKER: server}, owns_nodes=False)
+    with patch.dict(os.environ, FLUFFLE_TASK=str(folder)), _at_work(conductor, experiment):
         yield conductor
 
 

@@ -25,8 +25,10 @@ from tests.chaos.processes.federations import (
     SMALL,
     check,
     federation,
+    numpy_federation,
 )
 from tests.integration.processes import Start
+from tests.node import Node
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
 
@@ -76,9 +78,9 @@ def test_a_run_survives_whatever_is_done_to_it(start: Start, experiment: str, co
     ],
 )
 def test_updates_that_nobody_survives_are_set_aside_and_accounted_for(
-    start: Start, experiment: str
+    start: Start, server: Node, experiment: str
 ) -> None:
-    with federation(SEED, experiment) as chaos:
+    with numpy_federation(SEED, experiment, server) as chaos:
         # Given a run whose aggregator is killed, with updates on their way
         chaos.wait_for_version(1)
         # When it dies at each start with the same two in hand, until the broker gives them up
@@ -99,11 +101,11 @@ def test_updates_that_nobody_survives_are_set_aside_and_accounted_for(
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
 def test_an_aggregator_that_is_cut_off_again_and_again_is_not_held_up_by_what_it_holds(
-    start: Start,
+    start: Start, server: Node
 ) -> None:
     # Given an aggregator that may hold updates for long, and waits for those of a stopped worker
     patient = (COMMON + COHORT).replace("hold_s = 2", "hold_s = 3600")
-    with federation(SEED, patient) as chaos:
+    with numpy_federation(SEED, patient, server) as chaos:
         chaos.wait_for_version(1)
         stopped = chaos.members[WORKERS[1]].started
         assert stopped is not None

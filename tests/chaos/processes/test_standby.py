@@ -27,14 +27,14 @@ from tests.integration.processes import (
     wait_until,
 )
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.usefixtures("clouds")]
 
 EXPERIMENT = """
 [experiment]
 name = "standby"
 versions = 1000000
 [task]
-name = "digits-lr"
+name = "clouds.py:Clouds"
 clients = 4
 [participation]
 pause_s = [0.2, 0.4]
