@@ -18,12 +18,13 @@ from fluffle.broker.admin.node import Node
 from tests.archives import untar
 from tests.chaos.sceptic import doubts, in_queues
 from tests.integration.processes import PATIENCE_S, version, wait_until
-from tests.toy import TASK
+from tests.toy import SLOW, TASK
 
 #: From this one on releases work with each other.
 EARLIER = "6f1d0fa"
 RELEASE_0_3 = "5e5d2ac1"
 ROOT = Path(__file__).parents[2]
+THIS = ROOT / "src"
 EXPERIMENT = """
 [experiment]
 versions = 200
@@ -37,15 +38,6 @@ deadline_s = 2.0
 keep_versions = 1
 [evaluation]
 every_updates = 0
-"""
-#: Long enough for processes to be replaced while others train.
-SLOW = """
-import time
-
-class Slow(Clouds):
-    def train(self, *given):
-        time.sleep(0.05)
-        return super().train(*given)
 """
 #: 20 MB, which this release sends in parts. A training ends only when two workers have begun one.
 LARGE = """
@@ -73,27 +65,26 @@ evaluation = {every_updates = 0}
 """
 
 
-@pytest.fixture(scope="module")
-def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return checked_out(EARLIER, tmp_path_factory.mktemp("earlier"))
+def checked_out(commit: str, tmp_path: Path) -> Path:
+    """The folder from which Python imports an earlier release of this repository.
 
-
-def checked_out(commit: str, folder: Path) -> Path:
-    """An earlier release, from the history of this repository."""
-    with (folder / "tree.tar").open("wb") as file:
-        made = subprocess.run(
-            ["git", "archive", commit], cwd=ROOT, stdout=file, stderr=subprocess.PIPE
-        )
-    if made.returncode:
-        pytest.skip(f"this clone has no commit {commit}: git fetch --unshallow")
-    untar(folder / "tree.tar", folder)
-    return folder
+    It lies beside the tests' folders, so that Python compiles it once for all of them.
+    """
+    folder = tmp_path.with_name(f"release-{commit}")
+    if not folder.exists():
+        archive = tmp_path / "release.tar"
+        command = ["git", "archive", "--output", archive, commit]
+        if subprocess.run(command, cwd=ROOT, capture_output=True).returncode:
+            pytest.skip(f"this clone has no commit {commit}: git fetch --unshallow")
+        untar(archive, folder)
+    return folder if (folder / "fluffle").exists() else folder / "src"
 
 
 class Process:
     """``fluffle …`` of one release."""
 
     def __init__(self, release: Path, folder: Path, name: str, *words: object) -> None:
+        assert (release / "fluffle").is_dir(), "Python would import the installed release"
         self.log = folder / f"{name}.log"
         environment: Mapping[str, str] = {
             **os.environ, "PYTHONPATH": str(release), "FLUFFLE_TASK": str(folder),
@@ -121,8 +112,9 @@ def stack() -> Iterator[ExitStack]:
 
 
 def test_a_federation_is_upgraded_under_load_and_nothing_is_lost(
-    tmp_path: Path, earlier: Path, rabbitmq: Node, federation: str, stack: ExitStack
+    tmp_path: Path, rabbitmq: Node, federation: str, stack: ExitStack
 ) -> None:
+    earlier = checked_out(EARLIER, tmp_path)
     (tmp_path / "clouds.py").write_text(TASK + SLOW)
     (tmp_path / "experiment.toml").write_text(EXPERIMENT)
     place, out = ("--broker", rabbitmq.url, "--federation", federation), tmp_path / "run"
@@ -145,11 +137,11 @@ def test_a_federation_is_upgraded_under_load_and_nothing_is_lost(
     aggregator, old = begin(earlier, "leader", *lead), worker(earlier, "old")
     go_on(aggregator, old)
     # When a worker of this one joins it
-    new = worker(ROOT, "new")
+    new = worker(THIS, "new")
     wait_until(lambda: '"confirmed"' in _text(tmp_path / "new.j"), aggregator, new)  # type: ignore[arg-type]
     # And then the same command leads, of this release, with a worker of either
     assert aggregator.stop() == 130, aggregator.output
-    aggregator = begin(ROOT, "leader", *lead)
+    aggregator = begin(THIS, "leader", *lead)
     go_on(aggregator, old, new)
     confirmed = _text(tmp_path / "old.j").count('"confirmed"')
     wait_until(lambda: _text(tmp_path / "old.j").count('"confirmed"') > confirmed, aggregator, old)  # type: ignore[arg-type]
@@ -170,9 +162,8 @@ def test_workers_of_two_releases_train_a_large_model(
 ) -> None:
     (tmp_path / "large.py").write_text(LARGE)
     (tmp_path / "rounds.toml").write_text(ROUNDS)
-    (tmp_path / "earlier").mkdir()
-    earlier = checked_out(RELEASE_0_3, tmp_path / "earlier")
-    releases = {"this": ROOT / "src", "earlier": earlier / "src"}
+    earlier = checked_out(RELEASE_0_3, tmp_path)
+    releases = {"this": THIS, "earlier": earlier}
     place = ("--broker", rabbitmq.url, "--federation", federation)
     lead = ("aggregator", "rounds.toml", "--out", "run")
     processes = [Process(releases[leads], tmp_path, "leader", *lead, *place)]

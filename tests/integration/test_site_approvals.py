@@ -16,8 +16,8 @@ from fluffle.worker.site import audit
 from fluffle.worker.site.inputs import INPUTS
 from tests.browser import chromium
 from tests.integration.processes import Started, wait_until
-from tests.integration.test_earlier_release import Process
-from tests.integration.test_studies import Federation, refusals, status, unpack
+from tests.integration.test_earlier_release import Process, checked_out
+from tests.integration.test_studies import Federation, refusals, status
 from tests.integration.test_studies import wards as wards
 from tests.sites.test_site import says
 
@@ -242,14 +242,14 @@ def test_one_site_serves_two_runs_at_once(wards: Federation, by: str) -> None:
 
 
 def test_sites_and_aggregators_of_0_3_0_work_with_these(wards: Federation, tmp_path: Path) -> None:
-    unpack(RELEASE_0_3_0)
+    release = checked_out(RELEASE_0_3_0, tmp_path)
     both = ("--set", 'participation.residents=["lab-1", "lab-2"]')
     _, site, study = approved(wards, "", *both)
     theirs = wards.site("lab-2")
     with ExitStack() as stack:
 
         def earlier(*words: object) -> Any:
-            made = Process(tmp_path / "earlier", tmp_path, str(words[0]), *words)
+            made = Process(release, tmp_path, str(words[0]), *words)
             stack.callback(made.process.kill)
             return made
 

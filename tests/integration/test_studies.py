@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass
 from pathlib import Path
@@ -15,10 +14,8 @@ import pytest
 from fluffle.broker.admin.permissions import of_resident
 from fluffle.broker.topology import Topology
 from fluffle.worker.site import audit
-from tests.archives import untar
-from tests.docs import ROOT
 from tests.integration.processes import Start, Started, verified, version, wait_until
-from tests.integration.test_earlier_release import Process
+from tests.integration.test_earlier_release import Process, checked_out
 from tests.node import Node
 from tests.sites.test_site import says
 
@@ -104,7 +101,6 @@ class Federation:
 def wards(
     server: Node, start: Start, federation: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Federation:
-    server.ctl("list_users")  # its process outlives the test, so it must not start in tmp_path
     monkeypatch.chdir(tmp_path)
     for name, answer in (("old", "1"), ("new", "2")):
         Path(f"{name}.py").write_text(TASK.replace("ANSWER", answer))
@@ -199,17 +195,9 @@ def test_a_site_can_turn_proposals_off(wards: Federation) -> None:
     assert not (folder / "studies").exists()
 
 
-def unpack(release: str) -> None:
-    """Write an earlier release into the folder "earlier"."""
-    archive = ["git", "archive", "--output", Path("earlier.tar").absolute(), release]
-    if subprocess.run(archive, cwd=ROOT, capture_output=True).returncode:
-        pytest.skip(f"this clone has no commit {release}: git fetch --unshallow")
-    untar(Path("earlier.tar"), Path("earlier"))
-
-
 def test_sites_and_aggregators_of_0_2_0_work_with_these(wards: Federation, tmp_path: Path) -> None:
     # Given the earlier release, a site of each release, and a proposal on the broker
-    unpack(RELEASE_0_2_0)
+    release = checked_out(RELEASE_0_2_0, tmp_path)
     both = ("--set", 'participation.residents=["lab-1", "lab-2"]')
     wards.propose("new", *both)
     ours = wards.site("lab-1", "../old.py:Ward", "[evaluation]\n")
@@ -217,7 +205,7 @@ def test_sites_and_aggregators_of_0_2_0_work_with_these(wards: Federation, tmp_p
     with ExitStack() as stack:
 
         def earlier(*words: object) -> Any:
-            made = Process(tmp_path / "earlier", tmp_path, str(words[0]), *words)
+            made = Process(release, tmp_path, str(words[0]), *words)
             stack.callback(made.process.kill)
             return made
 
