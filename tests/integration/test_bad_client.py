@@ -304,22 +304,22 @@ def test_rounds_of_sites_go_on_without_one_that_stops_and_one_that_is_rejected(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flaw", ["raises", deeper("empty")])
-def test_jax_trains_the_other_clients_too(tmp_path: Path, start: Start, flaw: str) -> None:
+def test_jax_trains_the_other_clients_too(tmp_path: Path, start: Start) -> None:
     pytest.importorskip("jax")
     (tmp_path / "halves.py").write_text(KERAS_TASKS)
     (tmp_path / "halves.toml").write_text(
-        f"""
-        experiment = {{ versions = 4 }}
-        task = {{ name = "halves.py:InMemory", parameters = {{ flaw = "{flaw}", bad = "0" }} }}
-        training = {{ engine = "jax", learning_rate = 0.2 }}
-        participation = {{ mode = "cohort" }}
-        aggregation = {{ strategy = "fedavg" }}
+        """
+        experiment = { versions = 4 }
+        task = { name = "halves.py:InMemory", parameters = { flaw = "raises", bad = "0" } }
+        training = { engine = "jax", learning_rate = 0.2 }
+        participation = { mode = "cohort" }
+        aggregation = { strategy = "fedavg" }
         """
     )
-    words = ("--clock", "virtual", "--out", tmp_path / "run", "--json")
-    command = start("run", tmp_path / "halves.toml", *words, fresh=True)
+    words = ("--grid", "task.parameters.flaw=raises,empty", "--out", tmp_path / "runs")
+    command = start("sweep", tmp_path / "halves.toml", *words, fresh=True)
     assert command.wait() == 0, command.output
-    summary = fl.load(tmp_path / "run").summary
-    assert summary["accuracy"] > 0.9
-    assert [failed["client"] for failed in summary["failed_clients"]] == ["0"]
+    raises, empty = fl.Sweep(tmp_path / "runs")
+    for summary in (raises.summary, empty.summary):
+        assert summary["accuracy"] > 0.9
+        assert [failed["client"] for failed in summary["failed_clients"]] == ["0"]

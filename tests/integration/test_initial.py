@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import logging
+import runpy
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.plugins.registry import FOLDER
+from fluffle.plugins.user_code import give
 from fluffle.results.export import export
 from fluffle.runner.initial_weights import fitted, initial_weights
 from fluffle.schemas import Experiment, UserError
@@ -145,9 +147,11 @@ def test_a_head_that_differs_keeps_the_tasks_weights_and_is_said_by_layer(
 ) -> None:
     # Given a model for ten classes, where the task has three
     theirs = saved(folder / "ten.keras", outputs=10)
-    # When version 0 is made of it
+    # When version 0 is made of it, in the process that has defined the task
+    defined = give(runpy.run_path(str(folder / "flowers.py"))["Flowers"])
+    here = experiment(task={"name": defined, "clients": 3})
     with caplog.at_level(logging.WARNING):
-        found = initial_weights(folder / "ten.keras", experiment())
+        found = initial_weights(folder / "ten.keras", here)
     # Then the body is the file's, the head the task's with the run's seed
     own = seeded(experiment())
     head = {PATHS["dense_2/kernel"], PATHS["dense_2/bias"]}
