@@ -14,6 +14,7 @@ import site
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from importlib.machinery import PathFinder
 from pathlib import Path
 
@@ -146,26 +147,30 @@ def _with_imports(
 
 def _imported(content: bytes, path: Path, roots: Sequence[Path], own_first: bool) -> Iterator[Path]:
     """Yields the local files that a file imports. roots: the folders on the module path."""
+    is_hidden = is_reserved if own_first else _is_installed
+    for module, level in _imports_in(content):
+        for root in path.parents[level - 1 : level] if level else roots:
+            local = [*_files_of_module(module, root)]
+            if local and (level or not is_hidden(module)):
+                yield from local
+
+
+@lru_cache(maxsize=256)  # each start of a run asks several times
+def _imports_in(content: bytes) -> Sequence[tuple[str, int]]:
+    """Returns the names that a file imports, each with its number of leading dots."""
     try:
         with parsing():
             tree = ast.parse(content)
     except (SyntaxError, ValueError):  # loading the file reports the error
-        return
-    is_hidden = is_reserved if own_first else _is_installed
+        return []
+    imports: list[tuple[str, int]] = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            modules = [alias.name for alias in node.names]
-            level = 0
+            imports += [(alias.name, 0) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            modules = [f"{node.module or ''}.{alias.name}".lstrip(".") for alias in node.names]
-            level = node.level
-        else:
-            continue
-        for module in modules:
-            for root in path.parents[level - 1 : level] if level else roots:
-                local = [*_files_of_module(module, root)]
-                if local and (level or not is_hidden(module)):
-                    yield from local
+            names = [f"{node.module or ''}.{alias.name}".lstrip(".") for alias in node.names]
+            imports += [(name, node.level) for name in names]
+    return imports
 
 
 def _files_of_module(module: str, root: Path) -> Iterator[Path]:

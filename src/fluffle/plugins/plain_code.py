@@ -9,12 +9,14 @@ from __future__ import annotations
 import io
 import tokenize
 from collections.abc import Mapping
+from functools import lru_cache
 
 #: With this comment begins the description of a user's objects (``code_files.comments_on``), which
 #: is a part of the code.
 _DESCRIPTION = "\n# mixed_precision: "
 
 
+@lru_cache(maxsize=256)  # each start of a run asks several times
 def plain(content: bytes) -> bytes:
     """Returns the same bytes for two files that differ only in these things. A file that Python
     cannot read stays as it is.
