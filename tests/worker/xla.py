@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import cache
 
-import jax
+import pytest
 
 UNOPTIMISED: dict[str, int] = {"xla_backend_optimization_level": 0}
 _PLAINER: dict[str, int] = {
@@ -29,6 +29,7 @@ def quick_flags() -> str:
 
 
 def _knows(name: str, value: int) -> bool:
+    jax = pytest.importorskip("jax", reason="the extra jax is not installed")
     try:
         jax.jit(lambda x: x).lower(0.0).compile(compiler_options={name: value})
     except RuntimeError:

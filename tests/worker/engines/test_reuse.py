@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import os
 import subprocess
 import sys
 import weakref
@@ -19,6 +20,7 @@ from fluffle.schemas import Experiment, Plan
 from fluffle.simulation.virtual import VirtualRun
 from fluffle.worker.engines.reuse import Trainers
 from fluffle.worker.tasks.built_in.keras_tasks import DigitsLr
+from tests.worker.xla import quick_flags
 
 pytestmark = pytest.mark.tensorflow
 
@@ -130,19 +132,18 @@ for seed, rate in json.loads(sys.argv[1]):
 
 
 def on_jax(folder: Path, *runs: tuple[int, float]) -> list[Any]:
-    pytest.importorskip("jax", reason="the extra jax is not installed")
     command = [sys.executable, "-c", ON_JAX, json.dumps(runs)]
-    return [*map(json.loads, subprocess.check_output(command, cwd=folder).splitlines())]
+    environment = os.environ | {"XLA_FLAGS": quick_flags()}
+    lines = subprocess.check_output(command, cwd=folder, env=environment).splitlines()
+    return [*map(json.loads, lines)]
 
 
 @pytest.mark.thorough
-def test_runs_on_jax_share_their_programs_and_keep_their_bytes(tmp_path: Path) -> None:
+def test_runs_on_jax_share_programs_and_keep_their_bytes_but_no_examples(tmp_path: Path) -> None:
+    # Given a sweep over seeds, and one over rates that begins with the last run of the first
     _, (shared, reused, _) = on_jax(tmp_path, (1, 0.1), (2, 0.1))
-    ((alone, _, _),) = on_jax(tmp_path, (2, 0.1))
-    assert (shared, reused) == (alone, 1)
-
-
-@pytest.mark.thorough
-def test_a_sweep_on_jax_does_not_keep_the_examples_of_each_run(tmp_path: Path) -> None:
-    held = [held for _, _, held in on_jax(tmp_path, *((1, n / 10) for n in range(1, 7)))]
+    hashes, _, held = zip(*on_jax(tmp_path, *((2, n / 10) for n in range(1, 7))), strict=True)
+    # Then a reused program gives the bytes of a new one
+    assert (shared, reused) == (hashes[0], 1)
+    # And the examples of earlier runs do not pile up
     assert held[5] < 1.1 * held[3]

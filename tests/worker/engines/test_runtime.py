@@ -20,7 +20,8 @@ def test_a_training_has_one_core_and_configuring_twice_changes_nothing() -> None
     # When TensorFlow is configured twice, and computes with a dtype that oneDNN lacks
     done = run(
         "from fluffle.worker.engines.runtime import configure; configure(3); configure(1)\n"
-        "import tensorflow as tf; t = tf.config.threading\n"
+        "import gc, sys, tensorflow as tf, keras; assert 'jax' not in sys.modules\n"
+        "assert gc.isenabled(); t = tf.config.threading\n"
         "tf.function(tf.transpose, autograph=False)(tf.ones([2, 2], tf.int32))\n"
         "print(t.get_intra_op_parallelism_threads(), t.get_inter_op_parallelism_threads() >= 3)"
     )
@@ -50,13 +51,17 @@ def test_tensorflow_that_was_in_use_before_goes_on_as_it_is(threads: str, said: 
 
 @pytest.mark.thorough
 def test_what_keras_looks_for_in_passing_is_imported_when_it_is_used(tmp_path: Path) -> None:
+    pytest.importorskip("jax", reason="the extra jax is not installed")
     # Given a process of ours that has imported Keras, and nothing that it has no use for
     done = run(
-        "import sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
-        "import keras, numpy as np\n"
+        "import gc, sys; from fluffle.worker.engines.runtime import configure; configure(1)\n"
+        "import keras, numpy as np, tensorflow as tf\n"
         "extras = 'IPython', 'jax', 'matplotlib', 'pandas', 'scipy'\n"
         "print([name for name in extras if name in sys.modules])\n"
-        # When somebody's code in it uses them with Keras
+        # When somebody's code in it uses them, and rare parts of TensorFlow
+        "print('Checkpoint' in dir(tf.train), 'RNNCellDropoutWrapper' in dir(tf.nn))\n"
+        "print(tf.lite.Optimize.DEFAULT.name, gc.isenabled())\n"
+        "import jax; print(int(jax.numpy.ones(2).sum()))\n"
         "import pandas as pd; x = pd.DataFrame({'a': [1.0, 2.0]})\n"
         "model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])\n"
         "print(model.predict(x, verbose=0).shape)\n"
@@ -65,18 +70,10 @@ def test_what_keras_looks_for_in_passing_is_imported_when_it_is_used(tmp_path: P
         f"draw(images, rows=1, cols=1, path={str(tmp_path / 'a.png')!r})"
     )
     # Then they are there
-    assert done.stdout.splitlines() == ["[]", "(2, 1)"], done.stderr
-    assert (tmp_path / "a.png").stat().st_size > 0
-
-
-def test_tensorflow_is_whole_for_the_code_of_users() -> None:
-    done = run(
-        "import gc; from fluffle.worker.engines.runtime import configure; configure(1)\n"
-        "import tensorflow as tf\n"
-        "print('Checkpoint' in dir(tf.train), 'RNNCellDropoutWrapper' in dir(tf.nn))\n"
-        "print(tf.lite.Optimize.DEFAULT.name, gc.isenabled())"
+    assert done.stdout.splitlines() == ["[]", "True True", "DEFAULT True", "2", "(2, 1)"], (
+        done.stderr
     )
-    assert done.stdout.split() == ["True", "True", "DEFAULT", "True"], done.stderr
+    assert (tmp_path / "a.png").stat().st_size > 0
 
 
 @pytest.mark.parametrize(
@@ -145,13 +142,3 @@ def test_a_tensorflow_that_is_not_installed_is_one_line() -> None:
     assert first == second
     assert first.startswith("training needs tensorflow, which is not installed: ")
     assert "-m pip install 'fluffle[cpu]'" in first
-
-
-def test_jax_is_not_imported_with_tensorflow_and_can_still_be() -> None:
-    pytest.importorskip("jax", reason="the extra jax is not installed")
-    done = run(
-        "from fluffle.worker.engines.runtime import configure; configure(1)\n"
-        "import sys, tensorflow, keras; print('jax' in sys.modules)\n"
-        "import jax; print(int(jax.numpy.ones(2).sum()))"
-    )
-    assert done.stdout.split() == ["False", "2"], done.stderr
