@@ -11,6 +11,7 @@ import fluffle as fl
 from tests.docs import example
 from tests.integration.processes import Start
 from tests.methods.page import save_files
+from tests.worker.xla import quick_flags
 
 pytestmark = pytest.mark.slow
 
@@ -100,7 +101,8 @@ def test_on_tensorflow(start: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_on_jax(start: Start, tmp_path: Path) -> None:
+def test_on_jax(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XLA_FLAGS", quick_flags())
     check_learns_in_its_submodel(run(start, tmp_path, "mine.py:Direct", "jax"))
 
 

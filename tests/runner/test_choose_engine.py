@@ -96,14 +96,15 @@ def test_tensorflow_trains_the_models_whose_convolutions_it_computes_faster() ->
     script = """
 from fluffle.worker.engines.runtime import configure
 configure(1, "jax")
-import networks
+import keras, networks
 from fluffle.schemas.tables.data import PartitionTable
 from fluffle.worker.training.keras.building import new_model
 from fluffle.worker.engines.jax.support import is_slower
 for name, kind in vars(networks).items():
     if isinstance(kind, type) and kind.__module__ == "networks" and kind is not networks.Made:
         task = kind(clients=2, partition=PartitionTable(), seed=1)
-        print(name, is_slower(new_model(task)))
+        with keras.StatelessScope(initialize_variables=False):  # JAX compiles each initialiser
+            print(name, is_slower(new_model(task)))
 """
     folders = os.pathsep.join(str(ROOT / "benchmarks" / name) for name in ("engines", "niid"))
     # When each is judged

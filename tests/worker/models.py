@@ -175,8 +175,9 @@ class Odd(layers.Layer):
 
 
 def _many() -> keras.Model:
+    """More than a hundred tensors, so their names have one, two and three digits."""
     i = keras.Input((4,))
-    o = layers.add([layers.Dense(4, name=f"d{n}")(i) for n in range(100)])
+    o = layers.add([layers.Dense(4, name=f"d{n}")(i) for n in range(50)])
     return keras.Model(i, layers.Dense(2, activation="softmax")(o))
 
 

@@ -143,6 +143,22 @@ def test_it_aggregates(name: str) -> None:
 
 
 @each
+def test_it_resumes(name: str) -> None:
+    # When a turn is trained again, from bytes, by a worker that has trained others meanwhile
+    this = made(name)
+    sent = decode(encode(update(this, 0, this.initial)))
+    assert isinstance(sent, ClientUpdate)
+    this.trainer.train(this.trained.tensors, Job("1", 2))
+    this.trainer.evaluate(this.trained.tensors)
+    again = this.trainer.train(sent.tensors, Job("0", 1))
+    # Then it gives the same bytes
+    assert tensors_sha256(again.tensors) == tensors_sha256(this.trained.tensors)
+    assert again.metrics == this.trained.metrics
+
+
+# This test follows those that train: an export sets a seed, after which TensorFlow optimises every
+# graph again.
+@each
 def test_it_exports(name: str, tmp_path: Path) -> None:
     # Given a version, and what a worker measures of it
     this = made(name)
@@ -158,26 +174,13 @@ def test_it_exports(name: str, tmp_path: Path) -> None:
     x, y = (keras.tree.map_structure(keras.ops.convert_to_tensor, one) for one in examples)
     losses = []
     this.trainer._model.reset_metrics()
-    for start in range(0, EXAMPLES, BATCH):
-        part: Any = keras.tree.map_structure(lambda a, at=start: a[at : at + BATCH], (x, y))
+    size = BATCH if "stateful" in name else EXAMPLES
+    for start in range(0, EXAMPLES, size):
+        part: Any = keras.tree.map_structure(lambda a, at=start: a[at : at + size], (x, y))
         predicted = model(part[0], training=False)
         losses.append(float(this.trainer._model.compute_loss(*part, predicted, training=False)))
     if "stateful" not in name:  # whose batches follow each other
         assert np.mean(losses) == pytest.approx(measured["loss"], rel=1e-2, abs=1e-3)
-
-
-@each
-def test_it_resumes(name: str) -> None:
-    # When a turn is trained again, from bytes, by a worker that has trained others meanwhile
-    this = made(name)
-    sent = decode(encode(update(this, 0, this.initial)))
-    assert isinstance(sent, ClientUpdate)
-    this.trainer.train(this.trained.tensors, Job("1", 2))
-    this.trainer.evaluate(this.trained.tensors)
-    again = this.trainer.train(sent.tensors, Job("0", 1))
-    # Then it gives the same bytes
-    assert tensors_sha256(again.tensors) == tensors_sha256(this.trained.tensors)
-    assert again.metrics == this.trained.metrics
 
 
 @each

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.worker.xla import quick_flags
+
 pytest.importorskip("tensorflow")
 
 #: The settings 14 to 27 have every optimizer with all its parameters. Later ones are drawn.
@@ -19,8 +21,9 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.thorough
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("engine", ["tensorflow", "jax"])
-def test_turns_are_what_fit_does(engine: str) -> None:
-    pytest.importorskip(engine)
+def test_turns_are_what_fit_does(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if engine == "jax":
+        monkeypatch.setenv("XLA_FLAGS", quick_flags())
     command = [sys.executable, "-m", "tests.worker.oracle.explore", "--engine", engine]
     command += ["--first", str(SETTINGS.start), "--count", str(len(SETTINGS))]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from hypothesis import strategies as st
 
 from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer
 from fluffle.worker.engines.jax.layout import Shape
+from tests.worker.xla import quick_options
 
 RNG = np.random.default_rng(0)
 IN, OUT = 100, 1000
@@ -36,16 +38,22 @@ def loss(weights: Any, state: Any, batch: Any, inputs: Any = lambda x, _: x) -> 
 
 
 def batch_of(indices: Any, count: Any) -> Any:
-    return indices, (jnp.arange(len(indices)) < count).astype("float32")
+    return indices, (np.arange(len(indices)) < count).astype("float32")
 
 
-gradients_of = jax.jit(jax.value_and_grad(loss, has_aux=True))
+@cache
+def gradients_of(size: int) -> Any:
+    """Returns the loss and its gradients, compiled for batches of this size."""
+    state = [jnp.zeros(())], [jnp.zeros(())]
+    function = jax.jit(jax.value_and_grad(loss, has_aux=True))
+    lowered = function.lower(WEIGHTS, state, batch_of(np.zeros(size, "int32"), size))
+    return lowered.compile(compiler_options=quick_options())
 
 
 def one_by_one(carry: Carry, rows: Row) -> Carry:
     for indices, count, rate in zip(*rows, strict=True):
         if count:
-            (found, (others, metrics)), gradients = gradients_of(
+            (found, (others, metrics)), gradients = gradients_of(len(indices))(
                 carry.weights, (carry.others, carry.metrics), batch_of(indices, count)
             )
             moved = [w - rate * g for w, g in zip(carry.weights, gradients, strict=True)]
@@ -58,20 +66,19 @@ def one_by_one(carry: Carry, rows: Row) -> Carry:
 @given(size=st.integers(1, 9), steps=st.integers(2, 9), data=st.data())
 def test_many_steps_are_what_they_are_one_by_one(size: int, steps: int, data: Any) -> None:
     last = data.draw(st.integers(0, size))
-    counts = np.full(steps, size)
+    counts = np.full(steps, size, "int32")
     counts[-1] = last
     indices = data.draw(st.lists(st.integers(0, 49), min_size=size * steps, max_size=size * steps))
     rates = np.linspace(0.2, 1.0, steps, dtype="float32")
-    rows = Row(*map(jnp.asarray, (np.reshape(indices, (steps, size)), counts, rates)))
+    rows = Row(np.array(indices, "int32").reshape(steps, size), counts, rates)
     begin = Carry(WEIGHTS, [jnp.zeros(())], [jnp.zeros(())], jnp.zeros(()))
     shape = Shape(1, steps, size, 0, masked=last < size, skips=last == 0)
     state = begin.others, begin.metrics
     layer = first_layer(loss, WEIGHTS, state, batch_of(rows.indices[0], 1), shape)
     assert layer is not None
     assert layer.kernel == 1
-    found = jax.jit(lambda carry, rows: layer.train(carry, rows, shape, batch_of, True))(
-        begin, rows
-    )
+    train = jax.jit(lambda carry, rows: layer.train(carry, rows, shape, batch_of, True))
+    found = train.lower(begin, rows).compile(compiler_options=quick_options())(begin, rows)
     expected = one_by_one(begin, rows)
     assert abs(expected.weights[1] - WEIGHTS[1]).max() > 1e-4
     for ours, theirs in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):

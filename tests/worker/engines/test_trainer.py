@@ -247,7 +247,7 @@ def test_training_equals_keras_with_every_kind_of_optimizer(
     task = load_task(plan(Blobs))
     model = task.model()
     load(model, base)
-    model.compile(optimizer=optimizer(), loss=task.loss, metrics=["accuracy"])
+    model.compile(optimizer=optimizer(), loss=task.loss, metrics=["accuracy"], run_eagerly=True)
     mine = task.client_indices("2")
     x, y = np.asarray(task.preprocess(task.dataset().x[mine])), task.dataset().y[mine]
     history = model.fit(x, y, epochs=5, batch_size=30, verbose=0).history
@@ -517,7 +517,7 @@ def test_an_evaluation_is_what_keras_evaluates(task: type[Task]) -> None:
     blobs = load_task(plan(task))
     model = blobs.model()
     load(model, weights)
-    model.compile(loss=blobs.loss, metrics=["accuracy"])
+    model.compile(loss=blobs.loss, metrics=["accuracy"], run_eagerly=True)
     x, y = blobs.test()
     expected = model.evaluate(
         np.asarray(blobs.preprocess(x)), y, batch_size=EXAMPLES, verbose=0, return_dict=True

@@ -11,6 +11,7 @@ import pytest
 
 import fluffle as fl
 from tests.worker.metrics.keras_run import auc, check, model, patients
+from tests.worker.xla import quick_flags
 
 pytestmark = pytest.mark.tensorflow
 
@@ -21,7 +22,8 @@ def test_every_kind_on_tensorflow(tmp_path):
     check("tensorflow", tmp_path)
 
 
-def test_every_kind_on_jax(tmp_path):
+def test_every_kind_on_jax(tmp_path, monkeypatch):
+    monkeypatch.setenv("XLA_FLAGS", quick_flags())
     command = [sys.executable, "-m", "tests.worker.metrics.keras_run", "jax", str(tmp_path)]
     subprocess.run(command, check=True, cwd=Path(__file__).parents[3])
 

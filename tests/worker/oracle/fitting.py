@@ -6,6 +6,7 @@ each, weights and the last epoch's loss, or why it does not.
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import sys
@@ -98,6 +99,7 @@ def main() -> None:
     """Answer until there are no more."""
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # whatever else is printed
+    gc.set_threshold(100_000)  # importing Keras makes a million objects, and hardly any garbage
     while True:
         try:
             job: Job = pickle.load(sys.stdin.buffer)

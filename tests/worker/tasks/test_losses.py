@@ -110,8 +110,9 @@ def test_it_learns_and_is_measured_by_its_own_metrics(
     task: type[Task], good: Callable[[dict[str, float]], bool]
 ) -> None:
     trainer = Trainer(plan(task))
-    trained = trainer.train(trainer.initial(), Job("0", 0))
-    before, _ = trainer.evaluate(trainer.initial())
+    initial = trainer.initial()
+    trained = trainer.train(initial, Job("0", 0))
+    before, _ = trainer.evaluate(initial)
     after, _ = trainer.evaluate(trained.tensors)
     assert after["loss"] < before["loss"] / 2
     assert good(after), after
