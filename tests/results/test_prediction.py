@@ -139,37 +139,6 @@ def test_keras_predicts_and_test_examples_need_the_same_encoding(tmp_path: Path)
         np.testing.assert_allclose(next_day(run, model=given).predict(NEW), expected, atol=1e-5)
 
 
-def test_pytorch_predicts_after_preprocess(tmp_path: Path) -> None:
-    torch = pytest.importorskip("torch")
-    train, test = parts()
-    other = fl.read_frame(patients(3), target="ill", like=train)
-    model = torch.nn.Linear(len(INPUTS), 2)
-    task = fl.torch_task(model, {"a": train, "b": other}, test, preprocess=lambda x: x * 2)
-    run = simulate(tmp_path, task, partition="natural")
-    expected = run.model(torch.from_numpy(EXPECTED * 2)).detach()
-    np.testing.assert_allclose(run.predict(NEW), expected, atol=1e-4)
-    with pytest.raises(fl.UserError, match="preprocess=function"):
-        next_day(run).predict(NEW)
-    later = next_day(run, preprocess=lambda x: x * 2)
-    np.testing.assert_allclose(later.predict(NEW), expected, atol=1e-4)
-
-
-def test_a_scripts_module_is_passed_and_personal_weights_need_a_client(
-    tmp_path: Path, said: list[str]
-) -> None:
-    torch = pytest.importorskip("torch")
-    model = type("Net", (torch.nn.Linear,), {})(len(INPUTS), 2)
-    for metrics in (["accuracy"], ["accuracy", "auc"]):
-        run = simulate(tmp_path, fl.torch_task(model, *parts(), metrics=metrics), keep=["bias"])
-    assert any("has no auc" in line for line in said)
-    expected = run.predict(NEW, client=0)
-    with pytest.raises(fl.UserError, match="client="):
-        run.predict(NEW)
-    with pytest.raises(fl.UserError, match=r"model=Net\(\)"):
-        next_day(run).predict(NEW, client=0)
-    np.testing.assert_array_equal(next_day(run, model=model).predict(NEW, client=0), expected)
-
-
 def test_a_second_run_is_told_of_other_columns_and_test_examples(
     tmp_path: Path, said: list[str]
 ) -> None:

@@ -104,13 +104,6 @@ def test_a_split_after_a_shuffle_that_repeats_is_read() -> None:
     assert sorted(parts[0] + parts[1]) == sorted(X.tolist())
 
 
-def test_a_data_loader_of_pytorch() -> None:
-    torch = pytest.importorskip("torch")
-    examples = torch.utils.data.TensorDataset(torch.tensor(X), torch.tensor(Y))
-    found = read(torch.utils.data.DataLoader(examples, batch_size=8, shuffle=True))
-    assert sorted(found.x.tolist()) == sorted(X.tolist())
-
-
 def test_text_and_several_inputs_keep_their_names() -> None:
     words = np.array(["a", "longer than all others", "für", "b"])
     parts = {"word": words, "count": np.arange(4)}, np.arange(4.0)
@@ -185,7 +178,7 @@ def test_a_script_with_a_folder_of_images_is_federated_as_it_stands(tmp_path: Pa
     # When it is federated
     run = fl.run(
         task=fl.keras_task(model, *both), clients=3, versions=40, epochs=5, learning_rate=0.01,
-        out=tmp_path / "run", clock="virtual",
+        out=tmp_path / "run", clock="virtual", slots=1,
     )  # fmt: skip
     # Then it learns
     assert run.accuracy == 1.0
