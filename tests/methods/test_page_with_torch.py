@@ -16,7 +16,8 @@ def test_a_method_learns_and_is_replayed(method, clock, start, tmp_path, monkeyp
     save_files(tmp_path)
     monkeypatch.chdir(tmp_path)
     url = request.getfixturevalue("rabbitmq").url if clock == "real" else None
-    more = ["--federation", request.getfixturevalue("federation")] if url else []
+    # Further slots are processes, each of which imports PyTorch. The other tests here have them.
+    more = ["--federation", request.getfixturevalue("federation")] if url else ["--slots", "1"]
     run_as_the_page_says(start, method, ["--set", "task.name=torch_model.py:Points", *more], url)
 
 

@@ -413,12 +413,13 @@ if __name__ == "__main__":
         for algorithm in TOGETHER:
             alone_and_together(algorithm)
     elif sys.argv[1] == "jax":
-        values |= refusals()
         for slots in (1, 3):
             values[f"slots/{slots}"] = run_with(slots, Path(sys.argv[2]).parent / f"run-{slots}")
         for slots in (2, 6):
             folder = Path(sys.argv[2]).parent / f"threads-{slots}"
             values[f"threads/{slots}"] = run_by_threads(slots, folder)
+    if sys.argv[1] == "jax" and not what:
+        values |= refusals()
         values |= one_fails_alone()
         values["lanes"] = [
             lanes_of("digits-lr"),
