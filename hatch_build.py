@@ -1,7 +1,7 @@
 """Prepares an editable install. A wheel needs nothing from this file.
 
-An editable install finds the rooms through links in ``src/fluffle``. A zip archive, or a clone with
-``core.symlinks=false``, has a small text file in place of each link.
+An editable install finds the packages through links in ``src/fluffle``. A zip archive, or a clone
+with ``core.symlinks=false``, has a small text file in place of each link.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-ROOMS = ("schemas", "broker", "aggregator", "worker", "src/fluffle")
+PACKAGES = ("schemas", "broker", "aggregator", "worker", "src/fluffle")
 LONGEST = 150
 HEAD = """# Every module
 
@@ -31,9 +31,9 @@ def packages() -> list[Path]:
     inside it.
     """
     found = []
-    for room in ROOMS:
-        inside = sorted(path.parent for path in (ROOT / room).rglob("__init__.py"))
-        linked = [ROOT / room / name for name in ROOMS]
+    for package in PACKAGES:
+        inside = sorted(path.parent for path in (ROOT / package).rglob("__init__.py"))
+        linked = [ROOT / package / name for name in PACKAGES]
         found += [p for p in inside if not any(p.is_relative_to(link) for link in linked)]
     return [path.relative_to(ROOT) for path in found]
 

@@ -1,4 +1,4 @@
-"""Fixtures for all rooms: a RabbitMQ server for the session, and a federation for each test."""
+"""Fixtures for all packages: a RabbitMQ server for the session, and a federation for each test."""
 
 from __future__ import annotations
 

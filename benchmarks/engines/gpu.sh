@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures each engine beside Keras's fit on a card: a table on the screen and in OUT/gpu.md.
+# Measures each engine beside Keras's fit on a GPU: a table on the screen and in OUT/gpu.md.
 # Installs what it needs into OUT/venv. PYTHON: the Python for this environment.
 #
 #   benchmarks/engines/gpu.sh [OUT] [OPTIONS OF gpu.py…]

@@ -19,8 +19,8 @@ def said() -> list[str]:
     """Every string of the code, `…` for what is filled in, and the Makefile's."""
     shell = text_of("Makefile") + text_of("scripts/find-python")
     texts = re.findall(r'"([^"\n]+)"', shell)
-    for room in modules.ROOMS:
-        for path in (ROOT / room).rglob("*.py"):
+    for package in modules.PACKAGES:
+        for path in (ROOT / package).rglob("*.py"):
             for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
                 if isinstance(node, ast.JoinedStr):
                     parts = [p.value if isinstance(p, ast.Constant) else "…" for p in node.values]

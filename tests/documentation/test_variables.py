@@ -14,7 +14,7 @@ _INTERNAL = {"FLUFFLE_OWN_FILES", "FLUFFLE_READINGS"}
 
 def read_by_fluffle() -> set[str]:
     """The variables whose names are in the source, and those that the commands' options get."""
-    files = (path for room in modules.ROOMS for path in (ROOT / room).rglob("*.py"))
+    files = (path for package in modules.PACKAGES for path in (ROOT / package).rglob("*.py"))
     source = "\n".join(path.read_text(encoding="utf-8") for path in files)
     options = (option for _, command in reference.leaves() for option in command.params)
     of_options = {option.envvar for option in options if option.envvar}

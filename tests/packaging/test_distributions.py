@@ -19,7 +19,7 @@ from tests.toy import write_toy
 
 pytestmark = pytest.mark.slow
 
-ROOMS = ("aggregator", "broker", "schemas", "worker")
+PACKAGES = ("aggregator", "broker", "schemas", "worker")
 #: Files that are no Python, which the code reads or type checkers look for.
 DATA = (
     "fluffle/broker/admin/rabbitmq.conf",
@@ -35,19 +35,19 @@ DATA = (
     "fluffle/start/keras/experiment.toml",
     "fluffle/start/notebook/first.ipynb",
 )
-#: Which of the rooms' names can be imported, and where fluffle is.
+#: Which of the packages' names can be imported, and where fluffle is.
 LOOK = f"""
 import importlib.util, fluffle.schemas, fluffle.worker.tasks.task
-print([name for name in {ROOMS} if importlib.util.find_spec(name)], fluffle.__file__)
+print([name for name in {PACKAGES} if importlib.util.find_spec(name)], fluffle.__file__)
 """
 
 
 def modules() -> set[str]:
     """Every Python file of the tree that belongs to ``fluffle``, by its place in the package."""
-    rooms = [("fluffle/" + room, ROOT / room) for room in ROOMS]
+    packages = [("fluffle/" + package, ROOT / package) for package in PACKAGES]
     return {
         f"{name}/{path.relative_to(folder).as_posix()}"
-        for name, folder in [*rooms, ("fluffle", ROOT / "src" / "fluffle")]
+        for name, folder in [*packages, ("fluffle", ROOT / "src" / "fluffle")]
         for path in folder.rglob("*.py")
     }
 
@@ -161,7 +161,7 @@ def test_an_editable_install_sees_a_new_file_at_once_and_brings_only_fluffle(
     (tmp_path / "above" / "fluffle").symlink_to(source)
     (tmp_path / "above" / "script.py").write_text("import fluffle; print(fluffle.run.__name__)")
     assert run(environment.python, tmp_path / "above" / "script.py", cwd=tmp_path) == "run\n"
-    # When a file appears in a room at the top
+    # When a file appears in a package at the top
     new = source / "broker" / "just_written.py"
     new.write_text("HERE = 1\n")
     try:
@@ -177,15 +177,15 @@ def test_an_editable_install_sees_a_new_file_at_once_and_brings_only_fluffle(
 def test_beside_another_distribution_with_the_rooms_names_neither_is_overwritten(
     wheel: Path, tmp_path: Path, order: tuple[int, int]
 ) -> None:
-    # Given somebody else's distribution, whose packages have the names of our rooms
+    # Given somebody else's distribution, whose packages have the names of our packages
     other = tmp_path / "other"
-    for room in ROOMS:
-        (other / room).mkdir(parents=True)
-        (other / room / "__init__.py").write_text(f"THEIRS = {room!r}\n")
+    for package in PACKAGES:
+        (other / package).mkdir(parents=True)
+        (other / package / "__init__.py").write_text(f"THEIRS = {package!r}\n")
     (other / "pyproject.toml").write_text(
         '[build-system]\nrequires = ["hatchling"]\nbuild-backend = "hatchling.build"\n'
         '[project]\nname = "other"\nversion = "1"\n'
-        f"[tool.hatch.build]\npackages = {[*ROOMS]}\n"
+        f"[tool.hatch.build]\npackages = {[*PACKAGES]}\n"
     )
     pip("wheel", "--wheel-dir", tmp_path, ".", cwd=other)
     (theirs,) = tmp_path.glob("other-*.whl")

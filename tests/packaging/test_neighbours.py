@@ -1,4 +1,4 @@
-"""A user's own files may have the names of our rooms: each finds its own."""
+"""A user's own files may have the names of our packages: each finds its own."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.docs import example
 from tests.packaging.conftest import Environment, run
-from tests.packaging.test_distributions import ROOMS
+from tests.packaging.test_distributions import PACKAGES
 
 pytestmark = pytest.mark.slow
 
@@ -22,19 +22,19 @@ from fluffle import Task
 for name in fluffle.__all__:
     assert getattr(fluffle, name) is not None
 
-import {", ".join(ROOMS)}
-assert {{{", ".join(f"{room}.WHOSE" for room in ROOMS)}}} == {{"the user's"}}
+import {", ".join(PACKAGES)}
+assert {{{", ".join(f"{package}.WHOSE" for package in PACKAGES)}}} == {{"the user's"}}
 print("found", Task.__module__)
 """
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A user's folder: modules, and one package, with the names of our rooms."""
+    """A user's folder: modules, and one package, with the names of our packages."""
     mine = tmp_path / "mine"
     (mine / "schemas").mkdir(parents=True)
-    for room in ROOMS:
-        name = f"{room}/__init__.py" if room == "schemas" else f"{room}.py"
+    for package in PACKAGES:
+        name = f"{package}/__init__.py" if package == "schemas" else f"{package}.py"
         (mine / name).write_text('WHOSE = "the user\'s"\n')
     return mine
 
@@ -61,7 +61,7 @@ def test_a_task_and_a_strategy_among_them_run(installed: Environment, folder: Pa
     # Given a task and a strategy that import their neighbours
     run(installed.python, "-m", "fluffle", "init", "first", cwd=folder.parent)
     first = folder.parent / "first"
-    neighbours = f"import {', '.join(ROOMS)}\nassert worker.WHOSE == schemas.WHOSE\n"
+    neighbours = f"import {', '.join(PACKAGES)}\nassert worker.WHOSE == schemas.WHOSE\n"
     task, strategy = first / "my_task.py", example("docs/own-method.md", "class HalfLife(Strategy)")
     task.write_text(task.read_text() + neighbours)
     (first / "halflife.py").write_text(strategy + neighbours)
