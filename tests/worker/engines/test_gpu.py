@@ -54,6 +54,12 @@ ROOMY, FULL = Gpu(PLAYED, room=10**9), Gpu(PLAYED, room=0)
 STANDIN = os.environ.get("FLUFFLE_TEST_GPU_PYTHON", "")
 
 
+@pytest.fixture(autouse=True)
+def unoptimised(monkeypatch: pytest.MonkeyPatch) -> None:
+    """XLA compiles quickly, if it has not read its flags yet. A GPU has other machine code."""
+    monkeypatch.setenv("XLA_FLAGS", "--xla_backend_optimization_level=0")
+
+
 def nodes_of(function: Any) -> Iterator[Any]:
     """Yields the operations of a traced function and of all functions that it calls."""
     graph = function.graph.as_graph_def()
