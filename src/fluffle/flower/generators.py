@@ -16,6 +16,25 @@ from fluffle.base.generators import seed_for_good, seed_frameworks
 
 _ALONE = threading.RLock()
 _here = threading.local()
+_noise_repeats = False
+
+
+@contextmanager
+def repeatable_noise(repeats: bool) -> Iterator[None]:
+    """Inside this context, the run's seed decides the clients' noise if ``repeats`` is true.
+    Everybody who knows the seed can remove such noise, so this is only for simulations.
+    """
+    global _noise_repeats
+    _noise_repeats = repeats
+    try:
+        yield
+    finally:
+        _noise_repeats = False
+
+
+def noise_repeats() -> bool:
+    """Returns whether the run's seed may decide the noise that clients add for their privacy."""
+    return _noise_repeats
 
 
 @contextmanager

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.flower.earlier import stored_config
-from fluffle.flower.generators import alone, seed_of
+from fluffle.flower.generators import alone, noise_repeats, seed_of
 from fluffle.flower.metrics import of_evaluation
 from fluffle.flower.nodes import Nodes
 from fluffle.flower.replaced.messages import Arrays, Format, ask, config_in, to_train, trained
@@ -25,22 +24,6 @@ from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
 from fluffle.schemas.tensors import tensors_sha256
 from fluffle.worker.tasks.arrays import ArrayTask
-
-#: Whether the run's seed may decide the noise that clients add for their privacy.
-_noise_repeats = False
-
-
-@contextmanager
-def repeatable_noise(repeats: bool) -> Iterator[None]:
-    """Inside this context, the run's seed decides the clients' noise if ``repeats`` is true.
-    Everybody who knows the seed can remove such noise, so this is only for simulations.
-    """
-    global _noise_repeats
-    _noise_repeats = repeats
-    try:
-        yield
-    finally:
-        _noise_repeats = False
 
 
 class FlowerTask(ArrayTask):
@@ -149,7 +132,7 @@ class FlowerTask(ArrayTask):
             sent.run_config,
             sent.node_configs,
             self.seed,
-            _noise_repeats,
+            noise_repeats(),
         )
 
     @cached_property

@@ -20,8 +20,9 @@ from fluffle.worker.checks.labels import (
 )
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
-from fluffle.worker.checks.model_warnings import advise, log
+from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.engines.jax.trainer import JaxTrainer
+from fluffle.worker.engines.keras_warnings import advise
 from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of

@@ -24,9 +24,10 @@ from fluffle.worker.checks.labels import (
 )
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
-from fluffle.worker.checks.model_warnings import advise, log
+from fluffle.worker.checks.model_warnings import log
 from fluffle.worker.data.structure import Examples, count_of, mapped, named_leaves
 from fluffle.worker.engines.installed import check_installed
+from fluffle.worker.engines.keras_warnings import advise
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
 from fluffle.worker.tasks.keras.weighting import along, weights_of

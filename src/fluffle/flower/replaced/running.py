@@ -16,6 +16,7 @@ from fluffle.api import Stopped
 from fluffle.config.experiment_file import experiment_of
 from fluffle.flower.apps import naming, table_at
 from fluffle.flower.earlier import stored_configs
+from fluffle.flower.generators import repeatable_noise
 from fluffle.flower.metrics import by_place, nested
 from fluffle.flower.privacy import check_client, check_strategy
 from fluffle.flower.releases import MetricRecord, RecordDict, Result
@@ -25,7 +26,6 @@ from fluffle.flower.replaced.started import Records, Started
 from fluffle.flower.replaced.strategies import announce, tables
 from fluffle.flower.request import Request
 from fluffle.flower.sent import NAME, Sent
-from fluffle.flower.task import repeatable_noise
 from fluffle.monitor.display import Display
 from fluffle.results.run import Run
 from fluffle.results.run_folders import run_folder

@@ -1,0 +1,182 @@
+"""Before a run, warns about parts of a model that the run ignores, or that make messages larger."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from fluffle.base.sizes import MB, human_bytes
+from fluffle.schemas import Experiment
+from fluffle.schemas.tables.training import TrainingTable
+from fluffle.schemas.tensors import DTYPES
+from fluffle.worker.aliases import Variable
+from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.keras_internals import layers_of, trainable_when_built
+from fluffle.worker.tasks.keras.losses import loss_of
+
+if TYPE_CHECKING:
+    import keras
+
+    from fluffle.worker.tasks.task import Task
+
+#: There is a warning only if the untrained weights have at least this number of bytes.
+_WORTH_SAYING = MB
+#: Activations whose outputs are probabilities.
+_PROBABILITIES = ("softmax", "sigmoid", "hard_sigmoid", "sparsemax")
+#: The warning suggests a setting only if the setting needs at most this number of patterns.
+_PATTERNS = 3
+
+
+def advise(task: Task, model: keras.Model, experiment: Experiment) -> None:
+    """Log a warning for each part of the model that the run ignores, that makes messages larger
+    than necessary, or that does not fit the loss.
+    """
+    _say_what_the_loss_takes(task, model)
+    _say_whose_optimizer(model, experiment.training)
+    if experiment.weights is None:
+        _say_what_travels_for_nothing(model)
+
+
+def _say_what_the_loss_takes(task: Task, model: keras.Model) -> None:
+    """Warn if the loss takes probabilities, but the last layer does not give them, or if the loss
+    takes logits, but the last layer gives probabilities.
+    """
+    import keras
+
+    from fluffle.worker.checks.labels import kind_of, last_layer
+    from fluffle.worker.training.keras.variables import has_own
+
+    loss = loss_of(task, model)
+    layer = last_layer(model)
+    if layer is None or not kind_of(loss).endswith("crossentropy"):
+        return
+    if has_own(model, "train_step"):
+        return
+    if kind_of(loss).startswith("sparse_") and model.output_shape[-1] == 1:
+        return  # the labels do not fit this loss, which is checked elsewhere
+    given = getattr(layer, "activation", None)
+    name = getattr(given, "__name__", "")
+    if given is None or given is not getattr(keras.activations, name, None):
+        return  # the layer has no activation of Keras
+    activation = "softmax" if model.output_shape[-1] != 1 else "sigmoid"
+    if getattr(loss, "from_logits", False):
+        if name in _PROBABILITIES:
+            log.warning(
+                f"the last layer, {layer.name}, has activation='{name}', but the loss "
+                "takes logits. Remove the activation, or remove from_logits=True from the loss"
+            )
+    elif name not in _PROBABILITIES:
+        has = "no activation" if name == "linear" else f"activation='{name}'"
+        log.warning(
+            f"the last layer, {layer.name}, has {has}, but the loss takes probabilities. "
+            f"Set activation='{activation}' in the layer, or from_logits=True in the loss"
+        )
+
+
+def _say_whose_optimizer(model: keras.Model, training: TrainingTable) -> None:
+    """Warn if the model is compiled with an optimizer, because clients use the run's optimizer
+    instead.
+    """
+    from keras.optimizers import RMSprop
+
+    from fluffle.worker.training.keras.variables import has_own
+
+    optimizer = model.optimizer if model.compiled else None
+    if optimizer is None or has_own(model, "train_step"):
+        return
+    optimizer = getattr(optimizer, "inner_optimizer", optimizer)  # mixed precision wraps optimizers
+    if _parameters(optimizer) == _parameters(RMSprop()):  # the default of compile()
+        return
+    name = type(optimizer).__name__
+    if not type(optimizer).__module__.startswith("keras."):
+        how = f"no setting selects {name}, because it is not in keras.optimizers"
+    elif changes := _changes(optimizer, training):
+        how = f"to get the same optimizer, {changes}"
+    else:
+        return
+    log.warning(
+        f"model() compiles the model with {name}, but clients train with the optimizer of "
+        f"[training], {training.optimizer}: {how}"
+    )
+
+
+def _changes(optimizer: Any, training: TrainingTable) -> str:
+    """Returns the changes of ``[training]`` that make clients use this Keras optimizer, or ""."""
+    from fluffle.worker.training.keras.optimizers import of_keras
+
+    ours = of_keras(training)
+    kind = type(optimizer)
+    wanted = _parameters(optimizer)
+    stated = training.optimizer_parameters or {}
+    usual = _parameters(ours) if type(ours) is kind else _parameters(kind()) | stated
+    usual["learning_rate"] = _parameters(ours)["learning_rate"]
+    found = [] if type(ours) is kind else [f"training.optimizer = '{kind.__name__.lower()}'"]
+    for name, value in wanted.items():
+        if value in (None, usual[name]):
+            continue
+        if isinstance(value, dict):
+            found.append(f"training.local_schedule (for its {value['class_name']})")
+            continue
+        has_key = name == "learning_rate" or (kind.__name__ == "SGD" and name in _OF_SGD)
+        place = "training" if has_key else "training.optimizer_parameters"
+        found.append(f"{place}.{name} = {_short(value)}")
+    # TOML has no None. An optimizer's configuration does not show no_decay.
+    unwanted = [name for name in stated if wanted.get(name) is None and name != "no_decay"]
+    changes = [f"set {', '.join(found)}"] if found else []
+    changes += [f"remove {name} from [training]" for name in unwanted]
+    return ", and ".join(changes)
+
+
+#: The settings of sgd that have their own keys.
+_OF_SGD = ("momentum", "nesterov")
+
+
+def _parameters(optimizer: keras.Optimizer) -> dict[str, Any]:
+    config: dict[str, Any] = optimizer.get_config()
+    return {key: config[key] for key in config if key not in ("name", "loss_scale_factor")}
+
+
+def _short(value: object) -> str:
+    """Returns the number as text, without rounding errors of float32: 0.49999998 becomes 0.5."""
+    return f"{value:.6g}" if isinstance(value, float) else str(value).lower()
+
+
+def _say_what_travels_for_nothing(model: keras.Model) -> None:
+    """Warn about weights of layers with ``trainable = False``, as in transfer learning."""
+    from fluffle.worker.training.keras.weight_groups import paths_of
+
+    trainable = [v for layer in layers_of(model) for v in trainable_when_built(layer)]
+    frozen = {id(v) for v in trainable if not v.trainable}
+    wasted = sum(math.prod(v.shape) * _bytes(v) for v in model.weights if id(v) in frozen)
+    if wasted < _WORTH_SAYING:
+        return
+    paths = paths_of(model)
+    rest = {paths[key] for key in frozen if key in paths}
+    trained = {paths[id(v)] for v in model.weights if v.trainable}
+    ways = {"freeze": _patterns(rest, trained), "send": _patterns(trained, rest)}
+    short = [f"weights.{way} = {found}" for way, found in ways.items() if len(found) <= _PATTERNS]
+    how = short[0] if short else "[weights]"
+    log.warning(
+        f"each model and each update contains {human_bytes(wasted)} of weights that are not "
+        f"trained. To send only the trained weights, set {how} (docs/sending.md)"
+    )
+
+
+def _patterns(wanted: set[str], others: set[str]) -> list[str]:
+    """Returns patterns that match all paths in ``wanted`` and no path in ``others``. If possible, a
+    pattern matches a whole layer.
+    """
+    mixed = {path.split("/")[0] for path in others}
+    adapters = not any("lora" in path for path in others)
+    return sorted(
+        {
+            "*lora*" if adapters and "lora" in path
+            else f"{part}/*" if (part := path.split("/")[0]) not in mixed
+            else path
+            for path in wanted
+        }
+    )  # fmt: skip
+
+
+def _bytes(variable: Variable) -> int:
+    return DTYPES[variable.dtype].itemsize if variable.dtype in DTYPES else 0
