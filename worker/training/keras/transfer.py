@@ -20,7 +20,7 @@ from fluffle.schemas.tensors import Array
 from fluffle.worker.tasks.named_arrays import why_unfit
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.interface import InitialWeights
-from fluffle.worker.training.keras.building import seeded
+from fluffle.worker.training.keras.building import new_model, seeded
 from fluffle.worker.training.keras.variables import payload, tables_of, weights_of
 from fluffle.worker.training.keras.weight_groups import groups_of, paths_of, travel_of
 from fluffle.worker.training.travel import Group
@@ -34,7 +34,7 @@ def transfer(plan: Plan, path: Path) -> InitialWeights:
     """
     task = load_task(plan)
     with seeded(plan.seed), users_code(task):
-        model = task.model()
+        model = new_model(task)
     theirs = _read(path)
     their_paths = paths_of(theirs)
     found = {their_paths[id(v)]: np.asarray(v.value) for v in theirs.weights}
