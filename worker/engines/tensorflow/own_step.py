@@ -31,8 +31,8 @@ from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.optimizers import of_keras
+from fluffle.worker.training.keras.over_all import batches_of
 from fluffle.worker.training.keras.variables import has_own
-from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose
 
 _log = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ class OwnStepTrainer(Trainer):
         self._model.reset_metrics()
         examples = self._examples(part)
         logs = dict[str, Any]()
-        for batch in _batches(indices, self._whole or EVALUATION_BATCH, self._whole is not None):
+        for batch in batches_of(indices, self._whole):
             logs = self._test_step(self._data(examples.take(examples.select(batch))[:2]))
         return floats(logs)
 
@@ -99,8 +99,7 @@ class OwnStepTrainer(Trainer):
         for number in range(self._epochs(job)):
             order = order_of(indices, self._on_host(seeds[0]), number)
             self._model.reset_metrics()
-            size = self.plan.training.batch_size
-            for batch in _batches(order, size, self._whole is not None):
+            for batch in batches_of(order, self._whole, self.plan.training.batch_size):
                 logs = self._train_step(self._data(examples.take(examples.select(batch))))
         found = floats(logs)
         self._check_inputs("dataset", indices, found)
@@ -146,8 +145,3 @@ def optimizers_of(model: keras.Model) -> list[keras.Optimizer]:
     held = [*vars(model).values(), getattr(model, "optimizer", None)]
     unique = {id(o): o for o in held if isinstance(o, keras.optimizers.Optimizer)}
     return [o for o in unique.values() if o.built]
-
-
-def _batches(indices: Any, size: int, whole: bool) -> list[Any]:
-    batches = [indices[i : i + size] for i in range(0, len(indices), size)]
-    return [batch for batch in batches if len(batch) == size] if whole else batches

@@ -110,9 +110,9 @@ def try_metrics(task: Task, model: keras.Model, over_all: Mapping[str, Any]) -> 
     return measure(batches_of(np.arange(count_of(examples.y), dtype=np.int32), whole) or [indices])
 
 
-def batches_of(indices: Indices, whole: int | None) -> list[Indices]:
-    """Returns the batches of an evaluation. whole: the only size that the model accepts."""
-    size = whole or EVALUATION_BATCH
+def batches_of(indices: Indices, whole: int | None, size: int = EVALUATION_BATCH) -> list[Indices]:
+    """Returns the indices in batches. whole: the only size that the model accepts."""
+    size = whole or size
     count = len(indices) - len(indices) % (whole or 1)
     return [indices[start : start + size] for start in range(0, count, size)]
 

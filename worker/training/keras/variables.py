@@ -78,7 +78,7 @@ def tables_of(model: keras.Model) -> np.ndarray[Any, np.dtype[np.uint8]] | None:
 
 def check_model(model: keras.Model) -> None:
     """Check that the model can be trained. Raises: UserError."""
-    if not any("float" in v.dtype for v in model.trainable_weights):
+    if not parameters_of(model):
         raise UserError(
             "the model has no trainable weights. Set trainable = True on the layers that clients "
             "should train."
