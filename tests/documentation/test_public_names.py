@@ -9,11 +9,12 @@ import pytest
 
 import fluffle as fl
 from tests.docs import public_names
-from tests.hub import without_hub
 
 NAMES_BY_EXAMPLE = {
     example: names for part in public_names.PARTS.values() for example, names in part.items()
 }
+#: test_public_names_extras.py runs these.
+WITH_EXTRAS = [example for example in NAMES_BY_EXAMPLE if example.startswith(("torch", "hub"))]
 
 
 def code_of(example: str) -> str:
@@ -29,17 +30,16 @@ def test_every_public_name_has_one_example_that_uses_it() -> None:
 
 
 @pytest.mark.tensorflow
-@pytest.mark.parametrize("example", NAMES_BY_EXAMPLE)
+@pytest.mark.parametrize("example", [one for one in NAMES_BY_EXAMPLE if one not in WITH_EXTRAS])
 def test_the_example_prints_what_its_comments_say(
     example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    check_output(example)
+
+
+def check_output(example: str) -> None:
     code = code_of(example)
-    if example.startswith("torch"):
-        pytest.importorskip("torch")
-    if example.startswith("hub"):
-        pytest.importorskip("datasets")
-        without_hub(monkeypatch, tmp_path / "cache")
     printed: list[str] = []
 
     def record(*values: object) -> None:

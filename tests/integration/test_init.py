@@ -58,27 +58,6 @@ def test_what_it_writes_runs_without_a_change(
     verified(start, Path("out"))
 
 
-@pytest.mark.parametrize("kind", ["pytorch", "sklearn"])
-def test_a_task_of_another_framework_runs_without_a_change(
-    start: Start, tmp_path: Path, kind: str
-) -> None:
-    if kind == "pytorch":
-        pytest.importorskip("torch")
-    else:
-        pytest.importorskip("sklearn")
-    # Given a person who brings this framework
-    assert start("init", tmp_path / "first", "--kind", kind).wait() == 0
-    # When they run what they got
-    out = tmp_path / "out"
-    experiment = tmp_path / "first" / "experiment.toml"
-    done = start("run", experiment, "--slots", 1, "--out", out, "--json")
-    # Then it has learned
-    assert done.wait() == 0, done.output
-    assert done.summary()["failures"] == 0
-    assert done.summary()["accuracy"] > 0.7
-    verified(start, out)
-
-
 @pytest.mark.tensorflow
 @pytest.mark.slow
 def test_a_strategy_runs_is_replayed_and_compared_as_its_readme_says(

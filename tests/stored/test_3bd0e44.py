@@ -2,47 +2,27 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 
 import fluffle as fl
-from tests.stored.commands import HERE, ask, asked, fluffle, unpack, versions
+from tests.stored.checks import KEYS, digest_of, expected_of
+from tests.stored.commands import ask, asked, fluffle, versions
 
-EXPECTED: dict[str, Any] = json.loads((HERE / "3bd0e44" / "expected.json").read_text())
+RELEASE = "3bd0e44"
+EXPECTED = expected_of(RELEASE)
 RUNS = [name for name, facts in EXPECTED.items() if isinstance(facts, dict) and "export" in facts]
 #: A process has only one engine, and Flower changes its process. So these continue in another one.
 APART = ["jax-virtual-stopped", "flower-real-stopped"]
 STOPPED = [name for name in RUNS if f"{name} resumed" in EXPECTED and name not in APART]
-KEYS = "status versions updates_counted updates_rejected dropouts failures weights_sha256 bytes_up"
-
-
-@pytest.fixture(scope="module")
-def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    place = tmp_path_factory.mktemp("stored")
-    unpack("3bd0e44/stored.tar.gz", place)
-    return place
-
-
-@pytest.fixture
-def runs(unpacked: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.chdir(unpacked)  # the files name each other from there
-    return unpacked / "runs"
-
-
-def digest_of(arrays: Iterable[np.ndarray]) -> str:
-    return hashlib.sha256(b"".join(array.tobytes() for array in arrays)).hexdigest()[:16]
 
 
 @pytest.mark.parametrize("name", RUNS)
@@ -83,21 +63,14 @@ def test_a_run_continues(name: str, runs: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(
-    ("name", "words"),
-    [
-        ("jax-virtual-stopped", ["run", "jax.toml", "--clock", "virtual"]),
-        pytest.param(
-            "flower-real-stopped",
-            ["flower", "pull"],
-            marks=pytest.mark.skipif(not find_spec("flwr"), reason="Flower is not installed"),
-        ),
-    ],
-)
-def test_a_run_of_jax_or_flower_continues(
-    name: str, words: list[str], runs: Path, tmp_path: Path
-) -> None:
-    run = shutil.copytree(runs / name, tmp_path / name)
+def test_a_run_of_jax_continues(runs: Path, tmp_path: Path) -> None:
+    words = ("run", "jax.toml", "--clock", "virtual")
+    check_continues_apart(runs / "jax-virtual-stopped", tmp_path, *words)
+
+
+def check_continues_apart(stored: Path, temporary: Path, *words: str) -> None:
+    name = stored.name
+    run = shutil.copytree(stored, temporary / name)
     command = [sys.executable, "-m", "fluffle", *words, "--out", str(run), "--json"]
     clean = {key: value for key, value in os.environ.items() if key != "KERAS_BACKEND"}
     done = subprocess.run(command, capture_output=True, text=True, timeout=600, env=clean)

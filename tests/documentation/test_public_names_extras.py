@@ -1,0 +1,24 @@
+"""The reference's examples that need PyTorch or ``datasets``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.documentation.test_public_names import WITH_EXTRAS, check_output
+from tests.hub import without_hub
+
+
+@pytest.mark.tensorflow
+@pytest.mark.parametrize("example", WITH_EXTRAS)
+def test_the_example_prints_what_its_comments_say(
+    example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    if example.startswith("hub"):
+        pytest.importorskip("datasets")
+        without_hub(monkeypatch, tmp_path / "cache")
+    else:
+        pytest.importorskip("torch")
+    check_output(example)
