@@ -45,8 +45,8 @@ class Environment:
         (self.packages / "dependencies.pth").write_text("\n".join(theirs))
 
     def install(self, *distributions: Path) -> None:
-        """Install wheels or an sdist."""
-        pip("install", "--target", self.packages, *distributions, cwd=self.packages)
+        """Install wheels or an sdist. Python later compiles only the modules that a test uses."""
+        pip("install", "--no-compile", "--target", self.packages, *distributions, cwd=self.packages)
 
 
 @pytest.fixture(scope="session")

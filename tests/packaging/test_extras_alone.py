@@ -1,4 +1,4 @@
-"""Each extra does its job if it is the only one in an empty environment.
+"""Each extra does its job if it is the only one in its environment.
 
 The development environment has all extras, so it hides a dependency that one of them has forgotten.
 ``UV_PYTHON=python3.13`` chooses another Python.
@@ -7,9 +7,10 @@ The development environment has all extras, so it hides a dependency that one of
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -147,18 +148,26 @@ assert received
 WITH_CUDA = {"gpu", "language", "torch"}
 #: make lint, make docs and make fuzz use these.
 FOR_DEVELOPERS = {"dev", "docs", "fuzz"}
+UV = (sys.executable, "-m", "uv", "--quiet")
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """One environment for all extras, so that Python compiles their common packages once."""
+    folder = tmp_path_factory.mktemp("environment")
+    run(*UV, "venv", "--python", os.environ.get("UV_PYTHON", sys.executable), folder, cwd=folder)
+    yield folder / "bin" / "python"
+    shutil.rmtree(folder)
 
 
 @pytest.fixture
-def use_alone(wheel: Path, tmp_path: Path) -> Callable[..., None]:
+def use_alone(python: Path, wheel: Path, tmp_path: Path) -> Callable[..., None]:
     """A function that installs an extra with these options of uv, and runs the extra's script."""
 
     def use(extra: str, *options: str) -> None:
-        uv = (sys.executable, "-m", "uv", "--quiet")
-        python = tmp_path / "environment" / "bin" / "python"
-        base = os.environ.get("UV_PYTHON", sys.executable)
-        run(*uv, "venv", "--python", base, "environment", cwd=tmp_path)
-        run(*uv, "pip", "install", "--python", python, f"{wheel}[{extra}]", *options, cwd=tmp_path)
+        # --exact removes every package that this extra does not need.
+        install = (*UV, "pip", "install", "--exact", "--python", python)
+        run(*install, f"{wheel}[{extra}]", *options, cwd=tmp_path)
         (tmp_path / "own.py").write_text(example("docs/frameworks.md", "class Softmax(ArrayTask)"))
         write(tmp_path / "app")
         run(python, "-c", START + USES[extra], cwd=tmp_path)
@@ -174,7 +183,7 @@ def test_with_the_locked_versions(use_alone: Callable[..., None], extra: str) ->
 @pytest.mark.nightly
 @pytest.mark.parametrize("extra", USES)
 def test_with_the_newest_versions(use_alone: Callable[..., None], extra: str) -> None:
-    use_alone(extra)
+    use_alone(extra, "--upgrade")
 
 
 def test_every_extra_has_a_script() -> None:
