@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
@@ -35,6 +36,7 @@ def pages() -> list[str]:
     return ["README.md", *sorted(set(found) - set(TRANSLATED))]
 
 
+@cache
 def text_of(page: str) -> str:
     """The Markdown of a page, which may be generated."""
     return MADE[page]() if page in MADE else (ROOT / page).read_text(encoding="utf-8")

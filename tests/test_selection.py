@@ -19,9 +19,10 @@ WITHOUT_TORCH = "sys.modules['torch'] = None; pytest.importorskip('torch')".repl
 def outcome(folder: Path, tests: str, *options: str, no_skips: str = "1") -> str:
     """The last line that pytest prints for these tests."""
     (folder / "test_it.py").write_text(f"import sys, pytest\n{tests}\n")
-    plugins = ("-p", "tests.selection", "-p", "no:xdist")
+    plugins = ("-p", "tests.selection", "-p", "_hypothesis_pytestplugin")
     command = [sys.executable, "-m", "pytest", "-q", *plugins, *options]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "FLUFFLE_NO_SKIPS": no_skips}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # other plug-ins take seconds to import
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     return done.stdout.splitlines()[-1]
 

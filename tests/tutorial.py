@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
+from contextlib import chdir
 from pathlib import Path
+from unittest.mock import patch
 
 from tests.docs import ROOT, blocks, example
+from tests.forked import fluffle
 
 #: The page of each step, by its number.
 STEPS = {
@@ -45,6 +49,18 @@ class Reader:
         for word, other in instead.items():
             commands = commands.replace(word, other)
         return self.shell(commands)
+
+    def runs(self, step: int, containing: str) -> str:
+        """As ``types``, for a block of only Fluffle's commands, but with TensorFlow imported."""
+        printed = ""
+        for line in example(STEPS[step], containing).replace("\\\n", "").splitlines():
+            program, *words = shlex.split(line, comments=True)
+            assert program == "fluffle", line
+            with chdir(self.folder), patch.dict(os.environ, self.environment):
+                done = fluffle(*words, timeout_s=900)
+            printed += done.stderr + done.stdout
+            assert done.returncode == 0, printed
+        return printed
 
     def shell(self, commands: str) -> str:
         done = subprocess.run(

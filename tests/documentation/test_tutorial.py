@@ -43,7 +43,7 @@ def test_the_script_of_the_readme_learns_digits(tmp_path: Path) -> None:
 def test_step_1_federated_is_between_alone_and_pooled(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     reader.types(1, "--out runs/first")
-    federated, pooled, alone = accuracies(reader.types(1, "fluffle baselines"))
+    federated, pooled, alone = accuracies(reader.runs(1, "fluffle baselines"))
     assert alone + 10 < federated < pooled
     assert [pooled, alone] == pytest.approx(accuracies(text_of(STEPS[1]))[1:], abs=3)
     assert (tmp_path / "runs/first/model.keras").is_file()
@@ -54,7 +54,7 @@ def test_step_1_federated_is_between_alone_and_pooled(tmp_path: Path) -> None:
 def test_step_2_the_default_is_ahead_of_rounds(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     reader.saves(2)
-    rounds, default = accuracies(reader.types(2, "fluffle run"))
+    rounds, default = accuracies(reader.runs(2, "fluffle run"))
     assert rounds + 3 < default
     assert [rounds, default] == pytest.approx(accuracies(text_of(STEPS[2])), abs=1.5)
     assert (tmp_path / "runs/compared/accuracy-by-time.svg").is_file()
@@ -65,8 +65,8 @@ def test_step_3_a_sweep_with_an_own_method_gives_a_table_and_a_figure(tmp_path: 
     reader = Reader(tmp_path)
     reader.saves(2)
     reader.saves(3)
-    reader.types(3, "fluffle sweep")
-    found = table(reader.types(3, "fluffle results"))
+    reader.runs(3, "fluffle sweep")
+    found = table(reader.runs(3, "fluffle results"))
     shown = table(text_of(STEPS[3]))
     assert list(found) == list(shown) == ["Rounds", "Default", "Fresh"]
     for method, (accuracy, _) in shown.items():
