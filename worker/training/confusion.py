@@ -14,7 +14,7 @@ from fluffle.worker.data.structure import labels_of, mapped
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.training.model_trainer import EVALUATION_BATCH, test_indices
+from fluffle.worker.training.model_trainer import batches_of, test_indices
 
 if TYPE_CHECKING:
     import keras
@@ -36,8 +36,7 @@ def confusion(model: keras.Model, plan: Plan) -> NDArray[np.int64] | None:
     shape: tuple[int, ...] = getattr(first, "shape", ())  # a list of outputs has no shape
     if len(shape) != 2 or not 2 <= shape[1] <= MAX_CLASSES:
         return None
-    starts = range(0, len(indices), EVALUATION_BATCH)
-    parts = [indices[start : start + EVALUATION_BATCH] for start in starts]
+    parts = batches_of(indices)
     outputs = np.concatenate([np.asarray(_outputs(model, task, part)) for part in parts])
     return counted(true[indices], np.argmax(outputs, axis=1), shape[1])
 

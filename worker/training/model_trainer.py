@@ -374,6 +374,15 @@ class ModelTrainer(ABC):
         return ByClient(self.task, self._test_indices) if wanted else None
 
 
+def batches_of(
+    indices: Indices, whole: int | None = None, size: int = EVALUATION_BATCH
+) -> list[Indices]:
+    """Returns the indices in batches. whole: the only size that the model accepts."""
+    size = whole or size
+    count = len(indices) - len(indices) % (whole or 1)
+    return [indices[start : start + size] for start in range(0, count, size)]
+
+
 def test_indices(plan: Plan, task: Task) -> Indices:
     """Returns the indices of the test examples that evaluations use."""
     total = count_of(examples_of(task, "test").y)

@@ -31,8 +31,8 @@ from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.optimizers import of_keras
-from fluffle.worker.training.keras.over_all import batches_of
 from fluffle.worker.training.keras.variables import has_own
+from fluffle.worker.training.model_trainer import batches_of
 from fluffle.worker.training.seeds import Purpose
 
 _log = logging.getLogger(__name__)

@@ -32,6 +32,7 @@ from fluffle.worker.tasks.torch.task import (
     part_read,
     uses_training_step,
 )
+from fluffle.worker.training.model_trainer import batches_of
 
 #: Arrays are converted and copied to the device for several batches at once, up to this size.
 _AT_ONCE_BYTES = 4 * MIB
@@ -118,13 +119,13 @@ class Batches:
     def of(self, indices: Indices, size: int) -> Iterator[tuple[int, TorchBatch]]:
         """Yields these examples in batches of this size, each after its number of examples."""
         if self.items is not None:
-            for chosen in _pieces(indices, size):
+            for chosen in batches_of(indices, size=size):
                 yield len(chosen), self.take(chosen)
             return
         batches_at_once = max(1, _AT_ONCE_BYTES // (size * self._example_bytes))
-        for chosen in _pieces(indices, batches_at_once * size):
+        for chosen in batches_of(indices, size=batches_at_once * size):
             x, y = self._moved_parts(*self._rows(chosen))
-            parts = zip(_pieces(chosen, size), _cut(x, size), _cut(y, size), strict=True)
+            parts = zip(batches_of(chosen, size=size), _cut(x, size), _cut(y, size), strict=True)
             for own, inputs, targets in parts:
                 yield len(own), self._batch([inputs, targets], 1, inputs)
 
@@ -202,10 +203,6 @@ class Batches:
         else:
             dtype = torch.int64
         return sent(tensor, self._device, dtype)
-
-
-def _pieces(indices: Indices, size: int) -> Iterator[Indices]:
-    return (indices[start : start + size] for start in range(0, len(indices), size))
 
 
 def _read(items: Any, places: list[int]) -> list[Any]:

@@ -45,7 +45,7 @@ from fluffle.worker.training.confusion import counted
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
 from fluffle.worker.training.message_size import check_fits
-from fluffle.worker.training.model_trainer import ModelTrainer
+from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
 from fluffle.worker.training.seeds import Purpose
 
 Stop = Callable[[], bool] | None
@@ -228,8 +228,7 @@ class TorchTrainer(ModelTrainer):
         if micro is None:
             yield from ([self._augmented(*one)] for one in batches.of(indices, whole))
             return
-        for start in range(0, len(indices), whole):
-            chosen = indices[start : start + whole]
+        for chosen in batches_of(indices, size=whole):
             yield [self._augmented(*one) for one in batches.of(chosen, micro)]
 
     def _augmented(self, size: int, batch: TorchBatch) -> tuple[int, TorchBatch]:

@@ -32,7 +32,7 @@ from fluffle.worker.tasks.keras.losses import (
     metrics_of,
 )
 from fluffle.worker.tasks.task import Task, examples_of, positive_of
-from fluffle.worker.training.model_trainer import EVALUATION_BATCH
+from fluffle.worker.training.model_trainer import batches_of
 
 
 class Predicted(NamedTuple):
@@ -108,13 +108,6 @@ def try_metrics(task: Task, model: keras.Model, over_all: Mapping[str, Any]) -> 
     with suppress(UserError):  # a metric may need classes that these examples lack
         return measure([indices])
     return measure(batches_of(np.arange(count_of(examples.y), dtype=np.int32), whole) or [indices])
-
-
-def batches_of(indices: Indices, whole: int | None, size: int = EVALUATION_BATCH) -> list[Indices]:
-    """Returns the indices in batches. whole: the only size that the model accepts."""
-    size = whole or size
-    count = len(indices) - len(indices) % (whole or 1)
-    return [indices[start : start + size] for start in range(0, count, size)]
 
 
 def _own_functions(metrics: Any) -> Mapping[str, LossOrMetric]:

@@ -15,7 +15,7 @@ from fluffle.worker.tasks.keras.losses import metrics_over_all
 from fluffle.worker.training.keras.building import new_model, seeded
 from fluffle.worker.training.keras.local_state import fixed_batch, read_statistics
 from fluffle.worker.training.keras.micro_batches import check_losses
-from fluffle.worker.training.keras.over_all import Predicted, batches_of, measure_over_all
+from fluffle.worker.training.keras.over_all import Predicted, measure_over_all
 from fluffle.worker.training.keras.variables import (
     check_model,
     generators_of,
@@ -23,7 +23,7 @@ from fluffle.worker.training.keras.variables import (
     payload,
 )
 from fluffle.worker.training.keras.weight_groups import check_travels, travel_of
-from fluffle.worker.training.model_trainer import ModelTrainer
+from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
 
 
 class KerasTrainer(ModelTrainer):
