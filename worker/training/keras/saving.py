@@ -95,12 +95,9 @@ def save(model: keras.Model, plan: Plan, path: Path, inputs: Any = None) -> None
     task = load_task(plan)
     archive = keras.export.ExportArchive()
     archive.track(model)
-    archive.add_endpoint("serve", _serving(model, task), [_input_of(task, inputs)])
+    signature = [_input_of(task, inputs)]
+    archive.add_endpoint("serve", lambda x: model(task.preprocess(x), training=False), signature)
     archive.write_out(str(path), verbose=False)
-
-
-def _serving(model: keras.Model, task: Task):  # type: ignore[no-untyped-def]
-    return lambda x: model(task.preprocess(x), training=False)
 
 
 def _input_of(task: Task, inputs: Any) -> Any:
