@@ -7,6 +7,7 @@ from functools import lru_cache
 
 import numpy as np
 
+from fluffle.schemas.messages import RunStamp
 from fluffle.worker.services.turn import Train
 from fluffle.worker.training.interface import TrainingResult
 
@@ -42,5 +43,5 @@ def warn_if_unchanged(step: Train, cause: str | None) -> None:
 
 
 @lru_cache(maxsize=64)
-def _warn_once(run: str, cause: str) -> None:
+def _warn_once(run: RunStamp, cause: str) -> None:
     _log.warning("a client's training has changed no weight: %s", cause)
