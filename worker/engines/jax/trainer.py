@@ -21,7 +21,7 @@ import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.schemas.tensors import group, misfit, model_groups, named, spec
+from fluffle.schemas.tensors import group, named
 from fluffle.worker.aliases import Nested
 from fluffle.worker.data.structure import count_of, mapped
 from fluffle.worker.engines.jax.asking import Kind, called
@@ -332,13 +332,6 @@ class JaxTrainer(KerasTrainer):
         values = [np.stack([whole[name] for whole in wholes]) for name in names[cut:]]
         carried = [np.broadcast_to(zero, (len(wholes), *zero.shape)) for zero in self._carried]
         return weights, [*values, *seeds, *carried]
-
-    def _checked(self, whole: Tensors) -> Tensors:
-        if wrong := misfit(spec(model_groups(whole)), self._spec):
-            raise ValueError(
-                f"these weights do not fit the model of {self.plan.task.name}: {wrong}"
-            )
-        return whole
 
     # ---- evaluation
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.algorithms import ALGORITHMS
-from fluffle.schemas.tensors import Array, misfit, model_groups, spec
+from fluffle.schemas.tensors import Array
 from fluffle.worker.aliases import Nested
 from fluffle.worker.data.structure import mapped
 from fluffle.worker.engines.tensorflow.batches import Batches, size_of
@@ -49,7 +49,6 @@ from fluffle.worker.training.keras.micro_batches import divisor_of
 from fluffle.worker.training.keras.over_all import Predicted, outputs_of
 from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import has_own, tables_of, weights_of
-from fluffle.worker.training.keras.weight_groups import named_paths
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.phases import Stage
 from fluffle.worker.training.seeds import Purpose
@@ -222,11 +221,7 @@ class Trainer(KerasTrainer):
         known = _bases.find([tensors[name] for name in self._spec if name in tensors])
         if known is not None:
             return known
-        if (found := spec(model_groups(tensors))) != self._spec:
-            wrong = misfit(found, self._spec, named_paths(self._model))
-            raise ValueError(
-                f"these weights do not fit the model of {self.plan.task.name}: {wrong}"
-            )
+        super()._checked(tensors)
         arrays = [tensors[name] for name in self._spec]
         if self._tables is not None and not np.array_equal(arrays.pop(), self._tables):
             raise UserError(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from fluffle.schemas import Plan, Tensors
-from fluffle.schemas.tensors import spec
+from fluffle.schemas.tensors import misfit, model_groups, spec
 from fluffle.worker.aliases import Nested
 from fluffle.worker.metrics.scores import Scores
 from fluffle.worker.tasks.by_client import Indices
@@ -22,7 +22,7 @@ from fluffle.worker.training.keras.variables import (
     parameters_of,
     payload,
 )
-from fluffle.worker.training.keras.weight_groups import check_travels, travel_of
+from fluffle.worker.training.keras.weight_groups import check_travels, named_paths, travel_of
 from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
 
 
@@ -58,6 +58,14 @@ class KerasTrainer(ModelTrainer):
     @abstractmethod
     def _predictor(self, weights: Any) -> Callable[[Nested], Predicted]:
         """Returns a function that applies these weights to the batches of one evaluation."""
+
+    def _checked(self, whole: Tensors) -> Any:
+        if (found := spec(model_groups(whole))) != self._spec:
+            wrong = misfit(found, self._spec, named_paths(self._model))
+            raise ValueError(
+                f"these weights do not fit the model of {self.plan.task.name}: {wrong}"
+            )
+        return whole
 
     def _measure_all(self, weights: Any, part: str, indices: Indices) -> dict[str, float]:
         metrics = self._measure(weights, part, indices)
