@@ -28,7 +28,6 @@ from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import new_model
 from fluffle.worker.training.keras.over_all import try_metrics
-from fluffle.worker.training.keras.variables import has_own
 
 
 def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
@@ -43,10 +42,9 @@ def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:
         check_outputs(task, part, examples, model)
         check_labels(task, part, examples, model)
         check_tokens(task, part, examples, model)
-        if not (has_own(model, "train_step") or has_own(model, "test_step")):
-            compile_model(task, model, "sgd")
-            with users_code(task):
-                check_numbers(task, model, part, _loss_and_gradients)
+        compile_model(task, model, "sgd")
+        with users_code(task):
+            check_numbers(task, model, part, _loss_and_gradients)
     with users_code(task):
         if log.isEnabledFor(logging.WARNING):  # a sweep warns only once
             doubt(task, model)
