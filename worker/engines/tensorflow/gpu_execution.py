@@ -144,7 +144,7 @@ def _changed_by(function: Graph) -> list[tuple[Tensor, tf.DType]]:
     """Returns the handle and the dtype of each variable that this function may change."""
     changed = []
     for outer, inner in function.graph.captures:
-        dtype = dtype_behind(outer) if outer.dtype == tf.resource else None
+        dtype = dtype_behind(outer)
         if dtype is not None and any(user.type not in _READING for user in inner.consumers()):
             changed.append((outer, tf.as_dtype(dtype)))
     return changed

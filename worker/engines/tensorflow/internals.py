@@ -32,9 +32,9 @@ def uses_onednn() -> bool:
 
 def dtype_behind(handle: Tensor) -> int | None:
     """Returns the number of the dtype of a variable, given its handle. Returns None for other
-    resources, such as look-up tables.
+    tensors, also for the handles of look-up tables.
     """
-    if handle._handle_data is None:
+    if handle.dtype.name != "resource" or handle._handle_data is None:
         return None
     (content,) = handle._handle_data.shape_and_type
     return int(content.dtype)

@@ -35,8 +35,6 @@ def with_other_variables(
 
 def _copied(captured: Tensor) -> Tensor:
     """Returns a new variable if the tensor is the handle of a variable, otherwise the tensor."""
-    if captured.dtype != tf.resource:
-        return captured
     dtype = dtype_behind(captured)
     if dtype is None:
         return captured
