@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import logging
-from functools import cache, partial
+from functools import partial
 
 from torch import nn
 
+from fluffle.base.logs import WarnOnce
 from fluffle.worker.torch_internals import trainer_counters
 
 REMEDY = (
     "Count in a buffer, which travels with the model: self.register_buffer('steps', "
     "torch.zeros(())) in __init__, and self.steps += self.training in training_step."
 )
-_log = logging.getLogger(__name__)
+_warn = WarnOnce(logging.getLogger(__name__))
 
 
 class Counters:
@@ -30,10 +31,6 @@ class Counters:
 
     def _get(self, name: str, module: nn.Module) -> int:
         self.read.add(name)
-        _warn_once(type(module).__name__, name)
+        owner = type(module).__name__
+        _warn(f"in {owner}, self.{name} is always 0, because there is no Trainer. {REMEDY}")
         return self.value
-
-
-@cache
-def _warn_once(owner: str, name: str) -> None:
-    _log.warning("in %s, self.%s is always 0, because there is no Trainer. %s", owner, name, REMEDY)
