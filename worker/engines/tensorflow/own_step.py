@@ -84,7 +84,7 @@ class OwnStepTrainer(Trainer):
             logs = self._test_step(self._data(examples.take(examples.select(batch))[:2]))
         return floats(logs)
 
-    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose) -> TrainingResult:
         if not self._steps_itself:
             return super()._train(whole, job, purpose)
         weights = self._checked(whole)

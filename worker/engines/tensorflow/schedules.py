@@ -54,7 +54,7 @@ class LocalOptimizer:
         """All variables of the optimizer."""
         return [*self._inner.variables, *self._begins, self._step, self._of_version]
 
-    def begin(self, job: Job, purpose: Purpose = "order") -> None:
+    def begin(self, job: Job, purpose: Purpose) -> None:
         """Prepare a client's training, before the compiled loop starts.
 
         purpose: identifies the training within the turn, because some algorithms train twice.
@@ -66,7 +66,7 @@ class LocalOptimizer:
             for variable, value in zip(self._begins, kept, strict=True):
                 variable.assign(value)
 
-    def kept(self, purpose: Purpose = "order") -> Tensors:
+    def kept(self, purpose: Purpose) -> Tensors:
         """Returns the optimizer's state after the training. The client keeps this state for its
         next training.
         """

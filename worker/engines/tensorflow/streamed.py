@@ -35,7 +35,7 @@ class StreamingTrainer(Trainer):
 
     adopts_plans = False
 
-    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose) -> TrainingResult:
         """Train a client. The result contains the number of examples in one epoch of the stream.
 
         Raises: UserError, or ValueError if ``whole`` does not fit the model or if the stream is

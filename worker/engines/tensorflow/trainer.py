@@ -159,7 +159,7 @@ class Trainer(KerasTrainer):
             given = {name: [*map(_bases.instead_of, arrays)] for name, arrays in given.items()}
         self._values.give(given)
 
-    def _train(self, whole: Tensors, job: Job, purpose: Purpose = "order") -> TrainingResult:
+    def _train(self, whole: Tensors, job: Job, purpose: Purpose) -> TrainingResult:
         """Run one local training of the whole model. ``purpose`` selects its random numbers."""
         weights = self._checked(whole)
         indices = self._indices_of(job.client)

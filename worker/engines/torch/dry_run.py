@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
@@ -64,7 +63,7 @@ def try_out(plan: Plan, experiment: Experiment | None = None) -> None:
     """Try the training examples; with an experiment, also the test examples. Raises: UserError."""
     # On a busy machine, several threads would mostly wait for each other.
     with on_one_core(), naming_remedies(), users_code(load_task(plan)):
-        _try_parts(plan, ("dataset", "test") if experiment else ("dataset",), experiment)
+        _try_parts(plan, experiment)
 
 
 def try_once(plan: Plan) -> None:
@@ -73,10 +72,11 @@ def try_once(plan: Plan) -> None:
         try_out(plan)
 
 
-def _try_parts(plan: Plan, parts: Sequence[str], experiment: Experiment | None) -> None:
+def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
     trainer = _with_new_model(plan)
     task = trainer.task
-    has_test = "test" in parts
+    has_test = experiment is not None
+    parts = ("dataset", "test") if has_test else ("dataset",)
     # A sweep warns only once. Workers do not repeat what was said before the run.
     warns = log.isEnabledFor(logging.WARNING) and (has_test or not task.clients)
     for part in parts:
