@@ -161,7 +161,6 @@ class _OnImport(MetaPathFinder):
                 return None  # no import: a package such as datasets asks what is installed
             raise NotInstalled(name)
         if spec.loader is not None:
-            loader = spec.loader
             execute = spec.loader.exec_module
 
             def exec_module(module: ModuleType) -> None:
@@ -173,7 +172,7 @@ class _OnImport(MetaPathFinder):
                     sys.meta_path.remove(self)
                     self._set_up()
 
-            loader.exec_module = exec_module  # type: ignore[method-assign]
+            spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec
 
 

@@ -81,8 +81,6 @@ def convolves_on_cpu(model: keras.Model) -> bool:
     """Returns whether the model has convolutions that run on a CPU. Several trainings of such a
     model never share a program, because the CPU's caches are too small for them.
     """
-    import jax
-
     return _convolves(model) and jax.default_backend() == "cpu"
 
 

@@ -22,11 +22,10 @@ from fluffle.worker.tasks.keras.accuracy import (
     has_class_numbers,
     has_several_labels,
 )
+from fluffle.worker.tasks.task import Task
 
 if TYPE_CHECKING:
     import keras
-
-    from fluffle.worker.tasks.task import Task
 
 #: Short names of metrics. Keras's ``compile`` chooses the variant that fits the loss.
 _SHORT = ("accuracy", "acc", "crossentropy", "ce")
@@ -133,8 +132,6 @@ def loss_of(task: Task, model: keras.Model) -> LossOrMetric:
 
 def _said(task: Task, model: keras.Model, name: str) -> Any:
     """Returns the task's value for an argument of ``compile``, or else that of ``model()``."""
-    from fluffle.worker.tasks.task import Task
-
     own = getattr(task, name)
     if inspect.ismethod(own) and own.__self__ is task and not _is_method(own.__func__):
         return own.__func__  # Python binds the function in ``loss = my_function`` as a method
