@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from fluffle.base.errors import printable
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_bounded, is_float
-from fluffle.worker.tasks.running_statistics import statistics_in
+from fluffle.worker.tasks.running_statistics import stated_statistics, statistics_in
 
 #: The endings of files with a ``state_dict``.
 STATE_DICT_FILES = (".safetensors", ".pt", ".pth")
@@ -103,10 +103,10 @@ def travelling(
     ``statistics_in`` recognises. source: as for ``copied_arrays``.
     """
     arrays = copied_arrays(weights, source)
-    recognised = statistics_in(arrays)
+    measured = statistics_in(arrays) | stated_statistics(arrays, statistics)
     tensors: Tensors = {}
     for key, array in arrays.items():
-        is_trained = is_float(array) and key not in recognised and key not in statistics
+        is_trained = is_float(array) and key not in measured
         name = _name_of("trainable" if is_trained else "non_trainable", key, array, source)
         tensors[name] = as_tensor(name, array)
     if not any(name.startswith("trainable/") for name in tensors):

@@ -7,7 +7,7 @@ negative.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from numpy.typing import NDArray
@@ -40,6 +40,13 @@ def statistics_in(arrays: Mapping[str, NDArray[Any]]) -> set[str]:
 def named_statistics(arrays: Mapping[str, NDArray[Any]]) -> set[str]:
     """Returns the running statistics that have one of the usual names."""
     return {name for name, array in arrays.items() if is_float(array) and _NAMES.search(name)}
+
+
+def stated_statistics(arrays: Collection[str], stated: Collection[str]) -> set[str]:
+    """Returns the arrays that a task names in ``running_statistics``, which may be one name."""
+    if isinstance(stated, str) and stated in arrays:
+        return {stated}
+    return {name for name in arrays if name in stated}
 
 
 def _are_numbered(arrays: Mapping[str, NDArray[Any]]) -> bool:

@@ -43,7 +43,11 @@ from fluffle.worker.tasks.named_arrays import (
     travelling,
 )
 from fluffle.worker.tasks.registry import load_task, users_code
-from fluffle.worker.tasks.running_statistics import named_statistics, statistics_in
+from fluffle.worker.tasks.running_statistics import (
+    named_statistics,
+    stated_statistics,
+    statistics_in,
+)
 from fluffle.worker.tasks.training_keys import TrainingKeys
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.message_size import check_fits
@@ -117,9 +121,8 @@ class ArrayTrainer:
             arrays = copied_arrays(_named(task.empty_weights()), "weights()")
         #: The dtype and shape of each array, by the task's own name.
         self._spec = spec(arrays)
-        self._statistics = named_statistics(arrays) | {
-            key for key in arrays if key in task.running_statistics
-        }
+        stated = stated_statistics(arrays, task.running_statistics)
+        self._statistics = named_statistics(arrays) | stated
         self._has_statistics = has_statistics(task, arrays)
         check_fits({tensor_name("trainable", key): found for key, found in self._spec.items()})
 
