@@ -140,6 +140,13 @@ def test_code_that_needs_the_cpu_gets_the_remedy(members: dict[str, Any], remedy
         trainer_for(linear, **members)
 
 
+def test_an_evaluation_that_fails_after_the_trial_gets_the_remedy() -> None:
+    trainer = trainer_for(linear)
+    trainer.task.preprocess = with_numpy
+    with pytest.raises(fl.UserError, match=r"give them tensor\.cpu\(\)"):
+        trainer.evaluate(trainer.initial())
+
+
 def test_another_mistake_is_not_blamed_on_the_card() -> None:
     with pytest.raises(fl.UserError) as raised:
         trainer_for(linear, preprocess=lambda x: x[..., 1:])

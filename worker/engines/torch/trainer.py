@@ -333,7 +333,6 @@ class TorchTrainer(ModelTrainer):
         self.weights.set_mode(training)
         self._evaluated = None if training else whole
 
-    @naming_remedies()
     def _measure(self, weights: Tensors, part: str, indices: Indices) -> dict[str, float]:
         over_all = self.objective.metrics.over_all
         needed = {name: over_all[name] for name in MEASURES if name in over_all}
@@ -347,6 +346,7 @@ class TorchTrainer(ModelTrainer):
     def _collect(self, weights: Tensors, scores: Scores) -> None:
         self.measure({"scores": scores}, weights, "test", self._test_indices)
 
+    @naming_remedies()
     def measure(
         self, over_all: Mapping[str, Any], weights: Tensors, part: str, indices: Indices
     ) -> dict[str, float]:
