@@ -29,7 +29,7 @@ from tests.integration.processes import (
     wait_until,
 )
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.usefixtures("clouds")]
 
 #: Hosts that are lost, one after the other.
 LOSSES = int(os.environ.get("FLUFFLE_CHAOS_FAULTS") or 3)
