@@ -45,9 +45,11 @@ def claims(readme: str) -> dict[str, list[float]]:
 def test_the_table_has_the_figures_of_the_benchmarks(readme: str) -> None:
     fedbuff = "FedBuff, K = 10"
     against_rounds = [measured("fedbuff", clients, fedbuff) for clients in ("10", "200")]
+    table = rows("benchmarks/fedbuff/README.md")
+    times = {(row[0], row[1]): numbers(row[3])[0] for row in table if row[0].isdecimal()}
     against_over_selection = [
-        round(factor / measured("fedbuff", clients, "sync FedAvg, 1.3 over-selection"), 1)
-        for clients, factor in zip(("10", "200"), against_rounds, strict=True)
+        round(times[clients, "sync FedAvg, 1.3 over-selection"] / times[clients, fedbuff], 1)
+        for clients in ("10", "200")
     ]
     mlp, cnn, *_ = (row[-1] for row in rows("benchmarks/trainer/README.md") if row[0] == "trainer")
     at_45_mb = {row[0]: row[2] for row in rows("benchmarks/deployment/README.md")}
