@@ -110,7 +110,10 @@ def run(folder: Path, how: str, **tables: Any) -> Path:
     broker = EmbeddedBroker()
     services: list[Any] = [WorkerService(shared(broker.worker("w", 2), "w"), 2)]
     if how == "sites":
-        services = [ResidentService(Gate(broker.worker(name, 0)), name) for name in SITES]
+        # A site's secret decides its draws, and so the accuracy. By default, it is random.
+        services = [
+            ResidentService(Gate(broker.worker(name, 0)), name, secret=bytes(32)) for name in SITES
+        ]
     threads = [threading.Thread(target=service.run) for service in services]
     for thread in threads:
         thread.start()
