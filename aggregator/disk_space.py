@@ -1,9 +1,12 @@
-"""Checks before training whether the disk has space for the stored updates."""
+"""Checks before training whether the disk has space for the stored updates, and for the last
+update of each client.
+"""
 
 from __future__ import annotations
 
 import math
 import shutil
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +17,57 @@ from fluffle.schemas.tensors import Spec
 
 #: The approximate size of a message without its tensors.
 _HEAD_BYTES = 1024
+#: Besides the newest versions, a run keeps the best one, and those that are being evaluated.
+_EVALUATED = 9
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """The disk on which a strategy keeps the clients' last updates, as it was at the start."""
+
+    folder: Path
+    free_bytes: int = 0
+    #: How many models the run may store besides.
+    other_models: int = 0
+    #: Whether a checkpoint keeps the files that the run has replaced since.
+    is_simulation: bool = False
+    #: Whether the run folder must fit into the broker's log.
+    is_replicated: bool = False
+
+    def needed_bytes(self, clients: int, model_bytes: int) -> int:
+        """Returns how large the run folder may become with this many clients."""
+        return model_bytes * (self._for_each_client * clients + self._others)
+
+    def room(self, model_bytes: int) -> int:
+        """Returns for how many clients the disk is large enough."""
+        return max(0, self.free_bytes // model_bytes - self._others) // self._for_each_client
+
+    @property
+    def _for_each_client(self) -> int:
+        """A client's earlier update is deleted only when a version has the next one."""
+        return 3 if self.is_simulation else 2
+
+    @property
+    def _others(self) -> int:
+        return self.other_models * (2 if self.is_simulation else 1)
+
+
+def other_models(experiment: Experiment, older_versions: int) -> int:
+    """Returns how many models a run may store besides the clients' last updates."""
+    stop = experiment.experiment
+    versions = experiment.aggregation.keep_versions + _EVALUATED + older_versions
+    models = min(versions, stop.versions + 1) + experiment.quorum
+    if experiment.aggregation.keep_updates and not _may_end_sooner(experiment):
+        models += stop.versions * experiment.quorum
+    return models
+
+
+def free_bytes(folder: Path) -> int:
+    """Returns the free space of the folder's disk; 0 if the file system does not tell it."""
+    try:
+        return shutil.disk_usage(folder).free
+    except OSError:
+        return 0
 
 
 def space_for_updates(
@@ -37,10 +91,14 @@ def space_for_updates(
         f"aggregation.keep_updates archives up to {human_bytes(updates * size)}: {updates} "
         f"updates of {human_bytes(size)}. {space} are free in {folder}"
     )
-    ends_sooner = stop.stops_by_results or stop.max_minutes is not None
-    if is_short and not ends_sooner:
+    if is_short and not _may_end_sooner(experiment):
         raise UserError(
             f"{line}. Free some space, choose another --out, reduce experiment.versions, or set "
             "aggregation.keep_updates = false."
         )
     return line
+
+
+def _may_end_sooner(experiment: Experiment) -> bool:
+    stop = experiment.experiment
+    return stop.stops_by_results or stop.max_minutes is not None

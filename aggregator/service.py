@@ -10,11 +10,13 @@ from dataclasses import replace
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.selection import Arrival, Selector
+from fluffle.aggregator.disk_space import Disk, free_bytes, other_models
 from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.damage import blamed
 from fluffle.aggregator.ledger.disk import writing
 from fluffle.aggregator.ledger.facts.privacy import INITIAL_CAVEAT, noise_of, require_accounting
 from fluffle.aggregator.ledger.facts.sums import Traffic
+from fluffle.aggregator.ledger.older import most_older
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
 from fluffle.aggregator.ledger.record import write_record
 from fluffle.aggregator.ledger.rollback import first_weights
@@ -308,7 +310,9 @@ class AggregatorService:
         )
         checkpoint = ledger.load()
         self._port.purge_assignments()
-        strategy = make_strategy(experiment, self._run.code, began_earlier(ledger.meta))
+        strategy = make_strategy(
+            experiment, self._run.code, began_earlier(ledger.meta), self._disk()
+        )
         if (own := users_own(strategy)) is not None:
             own.tell_use()
         strategy = protected(strategy, experiment, *noise_of(ledger.meta))
@@ -341,6 +345,15 @@ class AggregatorService:
             self._port,
             self._run,
             self._observers,
+        )
+
+    def _disk(self) -> Disk:
+        return Disk(
+            self.folder,
+            free_bytes(self.folder),
+            other_models(self.experiment, most_older(self.experiment)),
+            is_simulation=self._run.clock == "virtual",
+            is_replicated=self._replica is not None,
         )
 
     def _selector(self) -> Selector:

@@ -3,6 +3,9 @@
 A version changes only a few entries, but all entries together are as large as one model for each
 client. So a version writes only the entries whose arrays the strategy has replaced. (A strategy
 never changes these arrays in place.) The version's transaction stores the names of the new files.
+
+The large deltas of balanced are only in their files (``mapped``). Those of a saved open buffer have
+a file each, too, because one file could not hold them all.
 """
 
 from __future__ import annotations
@@ -10,10 +13,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fluffle.aggregator.ledger.weights import Store
+from fluffle.aggregator.mapped import have_read, is_large, is_mapped
+from fluffle.aggregator.strategies.balanced import remembers
 from fluffle.aggregator.strategies.base import State
+from fluffle.aggregator.strategies.last_deltas import NEW
 from fluffle.schemas import Tensors, UserError
+from fluffle.schemas.tensors import Array
 
 PREFIX = "cache/"
+#: How the entries of the open buffer begin in the ledger. No other entry has a slash.
+OPEN = "new/"
 
 
 class CacheFiles:
@@ -27,16 +36,24 @@ class CacheFiles:
 
     def write_new(self, state: State, version: int, epoch: int) -> dict[str, str]:
         """Write the arrays of each client whose arrays have changed. Returns the new files by
-        client.
+        entry. In ``state``, the files replace the large deltas of balanced.
 
         Raises: UserError if the disk is full.
         """
         files = {}
-        for entry, tensors in _entries(state).items():
-            before = self._written.get(entry, {})
+        entries = _entries(state)
+        self._written = {entry: self._written.get(entry, {}) for entry in entries}
+        for entry in entries:
+            tensors = entries[entry]
+            before = self._written[entry]
             if any(before.get(key) is not array for key, array in tensors.items()):
-                files[entry] = self._store.write(f"cache_{entry}", version, epoch, tensors)
-                self._written[entry] = tensors
+                kind = f"cache_{entry}".replace("/", "_")
+                files[entry] = self._store.write(kind, version, epoch, tensors)
+                have_read(tensors.values())
+                if remembers(state) and is_large(tensors):
+                    entries[entry] = self._store.mapped(files[entry]) or tensors
+                    state |= entries[entry]
+                self._written[entry] = entries[entry]
         return files
 
     def remember(self, state: State) -> None:
@@ -44,8 +61,15 @@ class CacheFiles:
         self._written = _entries(state)
 
 
-def read_entries(store: Store, names: Iterable[str], version: int) -> State:
-    """Returns the clients' arrays from these files, read-only. Raises: UserError."""
+def has_own_file(key: str, array: Array) -> bool:
+    """Returns whether an array of the open buffer is saved as an entry."""
+    return key.startswith(NEW) and is_mapped(array)
+
+
+def read_entries(store: Store, names: Iterable[str], version: int, on_disk: bool) -> State:
+    """Returns the clients' arrays from these files, read-only. on_disk: whether large ones stay in
+    their files. Raises: UserError.
+    """
     state: State = {}
     for name in names:
         try:
@@ -56,6 +80,8 @@ def read_entries(store: Store, names: Iterable[str], version: int) -> State:
                 f"a backup, or begin a new run from this run's model: fluffle rollback "
                 f"{store.folder.parent} --version {version} --out NEW_FOLDER"
             ) from error
+        if on_disk and is_large(arrays):
+            arrays = store.mapped(name) or arrays
         for key, array in arrays.items():
             array.flags.writeable = False
             state[key] = array
@@ -67,4 +93,6 @@ def _entries(state: State) -> dict[str, Tensors]:
     for key, array in state.items():
         if key.startswith(PREFIX):
             entries.setdefault(key.split("/")[1], {})[key] = array
+        elif has_own_file(key, array):
+            entries.setdefault(OPEN + key.split("/")[2], {})[key] = array
     return entries

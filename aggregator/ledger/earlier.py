@@ -10,7 +10,7 @@ from pathlib import Path
 from fluffle.aggregator.ledger.leftovers import RECORDED
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
 from fluffle.aggregator.ledger.record import read_environments
-from fluffle.aggregator.strategies.balanced import BalancedParameters
+from fluffle.aggregator.strategies.balanced import CACHE_MB, BalancedParameters
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.earlier import began_earlier
@@ -43,6 +43,9 @@ def aggregation_as_begun(
         return table
     if isinstance(before, BalancedParameters) and "formula" not in table.model_fields_set:
         table = table.model_copy(update={"formula": before.formula})
+    had_default_limit = isinstance(before, BalancedParameters) and before.max_cache_mb == CACHE_MB
+    if had_default_limit and "max_cache_mb" not in table.model_fields_set:
+        table = table.model_copy(update={"max_cache_mb": CACHE_MB})  # as until 0.5.0
     for key in _RULES:
         value = getattr(before, key, None)
         if value is not None and getattr(table, key, None) is None:

@@ -26,6 +26,13 @@ def keeps_older(experiment: Experiment) -> bool:
     return bool(experiment.residents) if asked is None else asked
 
 
+def most_older(experiment: Experiment) -> int:
+    """Returns about how many older versions a run keeps at its end."""
+    if not keeps_older(experiment):
+        return 0
+    return experiment.experiment.versions.bit_length() + min(JOINS, len(experiment.residents))
+
+
 def spaced(newest: int) -> list[int]:
     """Returns the two newest multiples of each power of two, the oldest first.
 

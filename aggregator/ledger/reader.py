@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.outliers import FIRSTS, VERSIONS
 from fluffle.aggregator.coordinator.site_means import REMEMBERED
-from fluffle.aggregator.ledger.client_cache import read_entries
+from fluffle.aggregator.ledger.client_cache import OPEN, read_entries
 from fluffle.aggregator.ledger.folds import (
     buffered_folds,
     first_folds,
@@ -34,7 +34,7 @@ from fluffle.aggregator.ledger.site_results import (
 )
 from fluffle.aggregator.ledger.wal import examine_log
 from fluffle.aggregator.ledger.weights import Store
-from fluffle.aggregator.strategies.balanced import without_sites
+from fluffle.aggregator.strategies.balanced import remembers, without_sites
 from fluffle.schemas import ClientUpdate, Experiment, UserError, decode
 from fluffle.schemas.messages import state_name
 
@@ -251,6 +251,11 @@ class LedgerReader:
         """Returns the names of the files in which the strategy keeps arrays for each client."""
         return [name for (name,) in self.query("SELECT file FROM cache ORDER BY entry")]
 
+    def open_entry_files(self) -> list[str]:
+        """Returns those of ``cache_files`` that belong to the saved open buffer."""
+        rows = self.query("SELECT file FROM cache WHERE entry GLOB ? ORDER BY entry", f"{OPEN}*")
+        return [name for (name,) in rows]
+
     def load(self) -> Checkpoint:
         """Returns the state from which the run continues."""
         meta = self.meta
@@ -270,7 +275,10 @@ class LedgerReader:
             return checkpoint
         ((checkpoint.version, file),) = rows
         checkpoint.state = self.store.read(file)
-        checkpoint.state |= read_entries(self.store, self.cache_files(), checkpoint.version)
+        on_disk = remembers(checkpoint.state)
+        checkpoint.state |= read_entries(
+            self.store, self.cache_files(), checkpoint.version, on_disk
+        )
         if meta.get("buffer_file"):
             saved = self.store.read(meta["buffer_file"])
             is_whole = any(key.startswith("model/") for key in saved)  # see ``SaveBuffer.whole``

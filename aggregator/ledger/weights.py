@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from fluffle.aggregator.ledger.disk import cannot_write, writing
+from fluffle.aggregator.mapped import in_file
 from fluffle.base.durable import sync, sync_folder
 from fluffle.base.sizes import MIB
 from fluffle.schemas import Tensors, UserError
@@ -91,6 +92,16 @@ class Store:
             )
         tensors = unpack(body)[1] or {}
         return {key: array.copy() for key, array in tensors.items()}
+
+    def mapped(self, name: str) -> Tensors | None:
+        """Returns the tensors of an intact file, which stay in this file; None if the file cannot
+        be mapped.
+        """
+        try:
+            with (self.folder / name).open("rb") as file:
+                return in_file(file)
+        except OSError:
+            return None
 
     def intact(self, name: str, body: bytes | None = None) -> bool:
         """Returns True if the file exists and its bytes have the hash in its name."""

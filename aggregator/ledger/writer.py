@@ -18,7 +18,7 @@ from pathlib import Path
 
 from fluffle.aggregator.coordinator.effects import Checkpoint, MakeVersion, SaveBuffer, UpdateRecord
 from fluffle.aggregator.ledger.archive import Archive, Place
-from fluffle.aggregator.ledger.client_cache import PREFIX, CacheFiles
+from fluffle.aggregator.ledger.client_cache import OPEN, PREFIX, CacheFiles, has_own_file
 from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.aggregator.ledger.folds import delete_buffered, insert_folds
 from fluffle.aggregator.ledger.older import OlderVersions, keeps_older
@@ -153,8 +153,9 @@ class Ledger(RunEntry):
                 "UPDATE heard SET told_for = ? WHERE version = ?",
                 [(made.version, version) for version in made.heard],
             )
-            self._db.executemany("INSERT OR REPLACE INTO cache VALUES (?, ?)", entries.items())
-            self._set(turn=made.turn, elapsed_s=elapsed_s, buffer_file="")
+            self._add_entries(entries)
+            self._forget_buffer()
+            self._set(turn=made.turn, elapsed_s=elapsed_s)
         needed = needed_files(self, keep, self._every_updates, self.keeps_updates)
         if self._older is not None:
             needed |= self._older.files(made.version)
@@ -164,8 +165,12 @@ class Ledger(RunEntry):
         """Record a partial checkpoint of the open buffer. Raises: StaleLeader, UserError."""
         self.check_there()
         version = self.latest_version()
-        superseded = self.meta.get("buffer_file")
+        before = self._buffer_files()
         sums = {k: a for k, a in saved.state.items() if saved.whole or k.startswith("buffer/")}
+        entries = {}
+        if not saved.whole:
+            sums = {k: a for k, a in sums.items() if not has_own_file(k, a)}
+            entries = self._cache.write_new(saved.state, version, self.epoch)
         file = self.store.write("buffer", version, self.epoch, sums) if sums else ""
         places = self._archived()
         with self._transaction():
@@ -174,8 +179,9 @@ class Ledger(RunEntry):
                 "INSERT OR IGNORE INTO waiting VALUES (?, ?)",
                 [(update.update_id, encode(update)) for update in saved.waiting],
             )
+            self._add_entries(entries)
             self._set(turn=saved.turn, elapsed_s=elapsed_s, buffer_file=file)
-        if superseded and superseded != file:
+        for superseded in sorted(before - self._buffer_files()):
             self.store.discard(superseded)
 
     def record_rejection(
@@ -218,7 +224,7 @@ class Ledger(RunEntry):
 
     def reject_buffer(self, reason: str, sender: str) -> None:
         """Turn the saved updates of the open buffer into rejected messages."""
-        file = self.meta.get("buffer_file")
+        files = self._buffer_files()
         buffered = "SELECT update_id, bytes_up, bytes_down FROM updates WHERE disposition = ?"
         self._has_rejected = True
         with self._transaction():
@@ -231,8 +237,8 @@ class Ledger(RunEntry):
                 )
                 self._add_traffic(reason, Traffic(1, bytes_up, bytes_down))
             delete_buffered(self._db)
-            self._set(buffer_file="")
-        if file:
+            self._forget_buffer()
+        for file in sorted(files):
             self.store.discard(file)
 
     def record_departure(self, site: str) -> None:
@@ -363,7 +369,8 @@ class Ledger(RunEntry):
                 "UPDATE updates SET disposition = 'unused' WHERE disposition = 'buffered'"
             )
             self._db.execute("DELETE FROM waiting")
-            self._set(status=status, detail=detail, elapsed_s=elapsed_s, buffer_file="")
+            self._forget_buffer()
+            self._set(status=status, detail=detail, elapsed_s=elapsed_s)
             self._set(unfinished=" ".join(unfinished))
 
     def close(self) -> None:
@@ -374,6 +381,16 @@ class Ledger(RunEntry):
         super().close()
 
     # ---- inside
+
+    def _add_entries(self, files: Mapping[str, str]) -> None:
+        self._db.executemany("INSERT OR REPLACE INTO cache VALUES (?, ?)", files.items())
+
+    def _buffer_files(self) -> set[str]:
+        return {self.meta.get("buffer_file", ""), *self.open_entry_files()} - {""}
+
+    def _forget_buffer(self) -> None:
+        self._db.execute("DELETE FROM cache WHERE entry GLOB ?", (f"{OPEN}*",))
+        self._set(buffer_file="")
 
     def _add_traffic(self, disposition: str, more: Traffic) -> None:
         self._db.execute(

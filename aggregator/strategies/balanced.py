@@ -27,10 +27,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
+from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.strategies.base import State, Strategy, innermost, model_of
 from fluffle.aggregator.strategies.earlier import first_formula
 from fluffle.aggregator.strategies.fedopt import FedOpt
@@ -49,6 +50,10 @@ from fluffle.schemas.table import Positive
 MAX_CLIENTS = 500
 #: If there are more clients for each one that trains, a delta is outdated long before the next.
 MAX_FOR_EACH_TRAINING = 4
+#: The default of ``max_cache_mb``, and how many deltas may exceed it if the disk has room for them.
+CACHE_MB = 1000.0
+FEW_CLIENTS = 48
+LESS_SPACE = "With a low aggregation.max_cache_mb, a new run remembers no updates"
 
 
 def _next_version(state: State, waiting: int) -> State:
@@ -100,18 +105,28 @@ class Balanced(Plain):
     #: The number of all clients, and how many of them can train at the same time.
     clients: int
     training: int
-    max_cache_bytes: int
+    #: None if the user has set no limit.
+    max_cache_bytes: int | None
     #: Makes the versions of a run whose deltas cannot be remembered.
     otherwise: Strategy
     formula: Literal[1, 2] = 2
+    #: None: all deltas are in memory.
+    disk: Disk | None = None
 
     def init(self, weights: Tensors) -> State:
         """Returns the state at version 0. It decides for the whole run whether to remember."""
         if self.obstacle(weights):
             return self.otherwise.init(weights)
-        capacity = self.max_cache_bytes // _entry_bytes(weights)
-        limits = np.array([self.training, capacity], np.float64)
+        limits = np.array([self.training, self.capacity(weights)], np.float64)
         return {**with_model(weights), **Trajectory.starting_at(weights).state, LIMITS: limits}
+
+    def capacity(self, weights: Tensors) -> int:
+        """Returns how many deltas of this model may be remembered."""
+        size = _entry_bytes(weights)
+        if self.max_cache_bytes is not None:
+            return self.max_cache_bytes // size
+        room = 0 if self.disk is None or self.disk.is_replicated else self.disk.room(size)
+        return max(round(MB * CACHE_MB) // size, min(FEW_CLIENTS, room))
 
     def obstacle(self, weights: Tensors) -> str | None:
         """Returns why a run with this model cannot remember its deltas; None if it can."""
@@ -119,19 +134,38 @@ class Balanced(Plain):
             return f"the run has more than {MAX_CLIENTS} clients"
         if self.clients > MAX_FOR_EACH_TRAINING * self.training:
             return f"fewer than 1 of {MAX_FOR_EACH_TRAINING} clients train at the same time"
+        if self.clients <= self.capacity(weights):
+            return None
         needed = self.clients * _entry_bytes(weights)
-        if needed > self.max_cache_bytes:
-            return (
-                f"the last updates of {self.clients} clients need {human_bytes(needed)}, but "
-                f"aggregation.max_cache_mb is {self.max_cache_bytes / MB:g}"
-            )
-        return None
+        need = f"the last updates of {self.clients} clients need {human_bytes(needed)}"
+        key = "aggregation.max_cache_mb"
+        if self.max_cache_bytes is not None:
+            return f"{need}, but {key} is {self.max_cache_bytes / MB:g}"
+        if self.disk is None or self.clients > FEW_CLIENTS:
+            return f"{need}, but {key} is {CACHE_MB:g} for more than {FEW_CLIENTS} clients"
+        if self.disk.is_replicated:
+            return f"{need}, but {key} is {CACHE_MB:g} with --replicate"
+        return (
+            f"{self.lack_of_space(weights)} (begin a new run with more space, or with {key} = "
+            f"{math.ceil(needed / MB)} to remember them anyway)"
+        )
+
+    def lack_of_space(self, weights: Tensors) -> str | None:
+        """Returns the amounts if the disk may be too small for all clients' deltas."""
+        size = _entry_bytes(weights)
+        if self.disk is None or self.clients <= self.disk.room(size):
+            return None
+        return (
+            f"the run may need {human_bytes(self.disk.needed_bytes(self.clients, size))} with the "
+            f"last updates of {self.clients} clients, but only "
+            f"{human_bytes(self.disk.free_bytes)} are free in {self.disk.folder}"
+        )
 
     def accept(self, state: State, update: ClientUpdate, staleness: int) -> State:
         """Add the update to the buffer."""
         if not remembers(state):
             return self.otherwise.accept(state, update, staleness)
-        return add_new(state, update, staleness)
+        return add_new(state, update, staleness, self.disk.folder if self.disk else None)
 
     def step(self, state: State) -> State:
         """Make the next version."""
@@ -160,12 +194,20 @@ def memory_note(strategy: Strategy, state: State) -> str | None:
     strategy = innermost(strategy)
     if not isinstance(strategy, Balanced):
         return None
-    if remembers(state):
-        return "balanced remembers each client's last update, so clients count by their examples"
-    return (
-        f"balanced uses the formula of paced, because {strategy.obstacle(model_of(state))}. So "
-        "slow clients count less than their examples"
-    )
+    model = model_of(state)
+    if not remembers(state):
+        return (
+            f"balanced uses the formula of paced, because {strategy.obstacle(model)}. So slow "
+            "clients count less than their examples"
+        )
+    note = "balanced remembers each client's last update, so clients count by their examples"
+    if strategy.disk is None or strategy.disk.is_simulation:  # which has its own warning
+        return note
+    if lack := strategy.lack_of_space(model):
+        return f"{note}. The disk may become full: {lack}. {LESS_SPACE}"
+    if (capacity := strategy.capacity(model)) < FEW_CLIENTS:
+        return f"{note}. It has room for {capacity} clients (aggregation.max_cache_mb)"
+    return note
 
 
 def _entry_bytes(weights: Tensors) -> int:
@@ -179,16 +221,22 @@ class BalancedParameters(PacedKeys):
 
     strategy: Literal["balanced"] = "balanced"
     #: The largest total size, in MB, of the last updates of all clients. If the updates could need
-    #: more memory and disk space, the run uses the formula of paced.
-    max_cache_mb: Positive = 1000.0
+    #: more, the run uses the formula of paced. Without this key, up to 48 clients may exceed the
+    #: default if the disk has room for them.
+    max_cache_mb: Positive | None = CACHE_MB
     #: 1 is the formula of release 0.4.0, with which a model of 20 to 200 clients can swing. A run
     #: keeps the formula with which it began.
     formula: Literal[1, 2] = 2
+
+    def model_post_init(self, context: Any, /) -> None:
+        """A stored experiment must show whether the user has set the limit."""
+        if "max_cache_mb" not in self.model_fields_set:
+            object.__setattr__(self, "max_cache_mb", None)
 
     def make(self, experiment: Experiment) -> Strategy:
         """Make the strategy. Cohorts have no staleness, so their steps are whole mean deltas."""
         if experiment.participation.mode == "cohort":
             return FedOpt(Sgd(1.0), "examples", constant)
-        most = round(MB * self.max_cache_mb)
+        most = None if self.max_cache_mb is None else round(MB * self.max_cache_mb)
         paced = self.paced(experiment)
         return Balanced(experiment.everybody, experiment.in_flight, most, paced, self.formula)

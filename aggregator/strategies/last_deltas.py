@@ -5,28 +5,31 @@ buffer/new/<entry>/…  the mean of the client's updates in the open buffer
 server/gone/<entry>   a site that has left the run, until the next version forgets it
 
 The ledger keeps the deltas in its cache files, and records when a site has left. Time is measured
-in versions. So a replay gives the same bytes, whoever has joined or left.
+in versions. So a replay gives the same bytes, whoever has joined or left. Large deltas are
+not in memory, so code that reads them calls ``mapped.have_read``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import numpy as np
 
+from fluffle.aggregator.mapped import have_read, set_aside
 from fluffle.aggregator.strategies.base import State
-from fluffle.aggregator.strategies.fold import Sum, cast_like
+from fluffle.aggregator.strategies.fold import Sum, blocks, cast_like
 from fluffle.aggregator.strategies.operations import entry_of, is_exact
 from fluffle.aggregator.strategies.trajectory import WATCHED_VALUES
 from fluffle.schemas import ClientUpdate, Tensors
-from fluffle.schemas.tensors import model_groups
+from fluffle.schemas.tensors import Array, model_groups
 
 #: The size of an entry's two samples.
 SAMPLE_BYTES = 2 * 8 * WATCHED_VALUES
 
+NEW = "buffer/new/"
 _CACHE = "cache/"
-_NEW = "buffer/new/"
 _GONE = "server/gone/"
 _FACTS = "note"
 _DELTA = "sample"
@@ -100,25 +103,38 @@ def with_entries(state: State, changed: dict[str, LastDelta]) -> State:
     return arrays
 
 
-def add_new(state: State, update: ClientUpdate, staleness: int) -> State:
-    """Add an update to the open buffer. Integers and booleans come from the newest update."""
-    prefix = f"{_NEW}{entry_of(update.client)}/"
+def add_new(state: State, update: ClientUpdate, staleness: int, folder: Path | None) -> State:
+    """Add an update to the open buffer. Integers and booleans come from the newest update.
+    folder: as for ``set_aside``.
+    """
+    prefix = f"{NEW}{entry_of(update.client)}/"
     updates = 1.0 + (float(state[prefix + _FACTS][-1]) if prefix + _FACTS in state else 0.0)
-    for key, array in model_groups(update.tensors).items():
-        if updates == 1 or is_exact(key, array):
-            state[prefix + key] = array.copy()  # a view would keep the whole message in memory
-        else:
-            mean = np.asarray(state[prefix + key], np.float64)
-            change = np.asarray(array, np.float64) - mean
-            state[prefix + key] = cast_like(mean + change / updates, array)
+    tensors = model_groups(update.tensors)
+    for key, array in tensors.items():
+        if updates > 1 and not is_exact(key, array):
+            tensors[key] = _mean_with(state[prefix + key], array, updates)
+    # A view would keep the whole message in memory.
+    state |= {prefix + key: array for key, array in set_aside(tensors, folder).items()}
     state[prefix + _FACTS] = np.array([update.examples, staleness, updates], np.float64)
     return state
+
+
+def _mean_with(mean: Array, newest: Array, updates: float) -> Array:
+    """Returns the mean of this many arrays. mean: that of all but the newest."""
+    before, last = mean.reshape(-1), newest.reshape(-1)
+    now = np.empty_like(last)
+    for part in blocks(now.size):
+        earlier = before[part].astype(np.float64)
+        change = last[part].astype(np.float64) - earlier
+        now[part] = cast_like(earlier + change / updates, now[part])
+        have_read([before[part]])
+    return now.reshape(newest.shape)
 
 
 def new_deltas(state: State) -> dict[str, NewDelta]:
     """Returns what each client has in the open buffer."""
     found = {}
-    for entry, arrays in _by_entry(state, _NEW).items():
+    for entry, arrays in _by_entry(state, NEW).items():
         examples, staleness, updates = arrays.pop(_FACTS).tolist()
         found[entry] = NewDelta(arrays, examples, staleness, updates)
     return found

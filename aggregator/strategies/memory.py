@@ -13,6 +13,7 @@ from statistics import median
 
 import numpy as np
 
+from fluffle.aggregator.mapped import have_read
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.fold import Sum, add_all_scaled, squared_norm
 from fluffle.aggregator.strategies.last_deltas import (
@@ -106,7 +107,9 @@ class Memory:
         length = math.sqrt(math.fsum(map(squared_norm, trained)))
         facts = DeltaFacts(new.examples, new.staleness, length)
         base = self.trajectory.points[-1] - self.trajectory.change_since(new.staleness)
-        return LastDelta(facts, new.tensors, sample(new.tensors, self._model), base)
+        last = LastDelta(facts, new.tensors, sample(new.tensors, self._model), base)
+        have_read(new.tensors.values())
+        return last
 
     def _set_unusual_aside(self) -> dict[str, LastDelta]:
         """Returns the new deltas that are too long to be remembered. Their clients keep their
@@ -154,4 +157,5 @@ def _sum(terms: Iterable[tuple[float, Tensors]], key: str, part: slice) -> Sum:
     total = np.zeros(part.stop - part.start)
     rows: list[tuple[float, Array]] = [(w, tensors[key].reshape(-1)[part]) for w, tensors in terms]
     add_all_scaled(total, rows)
+    have_read(row for _, row in rows)
     return total

@@ -237,7 +237,8 @@ def server_step(
     following: State = {k: a for k, a in state.items() if k.startswith("server/")}
     for key, model in model_of(state).items():
         if is_exact(key, model):
-            taken = state.get(_EXACT + key, model) if exact is None else exact(key)
+            # A view would keep a client's whole file on the disk.
+            taken = state.get(_EXACT + key, model) if exact is None else exact(key).copy()
             following[f"model/{key}"] = taken
             continue
         names = {} if is_non_trainable(key) else {s: f"server/{s}/{key}" for s in optimizer.start()}

@@ -4,9 +4,12 @@ wrappers to the strategy.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
+from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.mechanisms.noise import NoiseSource
+from fluffle.aggregator.strategies.balanced import Balanced
 from fluffle.aggregator.strategies.base import Parameters, Strategy, innermost, listener_of
 from fluffle.aggregator.strategies.clipping import AdaptiveNorm
 from fluffle.aggregator.strategies.custom import CustomStrategy, custom_strategy
@@ -19,13 +22,17 @@ from fluffle.schemas.tables.aggregation import CustomParameters
 
 
 def make_strategy(
-    experiment: Experiment, code: Path | None = None, is_earlier: bool = False
+    experiment: Experiment,
+    code: Path | None = None,
+    is_earlier: bool = False,
+    disk: Disk | None = None,
 ) -> Strategy:
     """Returns the strategy that the experiment's table ``[aggregation]`` describes. With
     ``[secure_aggregation]``, the strategy can add masked updates.
 
     code: the folder of users' files. Default: the current folder.
     is_earlier: whether a release before 0.3.0 began the run.
+    disk: where balanced keeps large deltas. Default: in memory.
     Raises: UserError if the strategy cannot be loaded, or does not work with the rest of the
     experiment.
     """
@@ -35,6 +42,8 @@ def make_strategy(
     else:
         assert isinstance(table, Parameters)
         strategy = table.make(experiment)
+        if isinstance(strategy, Balanced):
+            strategy = replace(strategy, disk=disk)
         if methods_of(strategy) and not is_built_in(experiment):
             strategy = CustomStrategy(strategy, is_earlier)
     check_fits(strategy, experiment)

@@ -10,9 +10,11 @@ family and NumPy (``arithmetic``). On other machines, the recomputed weights may
 from __future__ import annotations
 
 import json
+import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -20,12 +22,15 @@ import numpy as np
 from fluffle.aggregator.coordinator.admission import restored
 from fluffle.aggregator.coordinator.lora_ranks import widened
 from fluffle.aggregator.coordinator.selection import client_order
+from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.ledger.archive import Place, read_kept
+from fluffle.aggregator.ledger.client_cache import read_entries
 from fluffle.aggregator.ledger.earlier import refuse_two_rules
 from fluffle.aggregator.ledger.facts.privacy import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.record import arithmetic
+from fluffle.aggregator.mapped import have_read
 from fluffle.aggregator.strategies.balanced import without_sites
 from fluffle.aggregator.strategies.base import (
     State,
@@ -110,9 +115,11 @@ def replay(ledger: LedgerReader) -> ReplayResult:
     if made_on != [arithmetic()]:
         done.elsewhere = " and ".join(made_on)
     code = ledger.folder / CODE
+    # The run's own disk may be read-only, or a running aggregator may need its space.
+    disk = Disk(Path(tempfile.gettempdir()))
     try:
         with imported_from(code.absolute(), files_of([experiment.aggregation.strategy], code)):
-            strategy = make_strategy(experiment, code, began_earlier(ledger.meta))
+            strategy = make_strategy(experiment, code, began_earlier(ledger.meta), disk)
             strategy = protected(strategy, experiment, *noise_of(ledger.meta, again=True))
             _replay(ledger, experiment, strategy, done)
     except Wrong as wrong:
@@ -162,11 +169,20 @@ def _replay(
         state = _folded(strategy, state, updates, experiment)
         sums = {k: a for k, a in state.items() if k.startswith("buffer/")}
         saved = {k: a for k, a in ledger.store.read(buffer_file).items() if k.startswith("buffer/")}
-        same = tensors_sha256(sums) == tensors_sha256(saved)
+        saved |= read_entries(ledger.store, ledger.open_entry_files(), done.versions, on_disk=True)
+        same = _hashes(sums) == _hashes(saved)
         if not same and not (done.elsewhere and _distance(sums, saved) <= TOLERANCE):
             raise Wrong(
                 f"the sums in the open buffer differ from the sums of its updates: {buffer_file}"
             )
+
+
+def _hashes(tensors: Tensors) -> dict[str, str]:
+    hashes = {}
+    for key, array in tensors.items():
+        hashes[key] = tensors_sha256({key: array})
+        have_read([array])
+    return hashes
 
 
 def _folded(
@@ -277,4 +293,5 @@ def _apart(a: Array, b: Array) -> float:
     right = np.asarray(b, np.float64)
     difference = float(np.abs(left - right).max())
     scale = float(np.abs(right).max())
+    have_read([a, b])
     return difference / scale if scale else difference

@@ -118,7 +118,7 @@ class Checkpoint:
         try:
             with ZipFile(self._place / _STATE) as archive:
                 load_states(states, self.about.run_id, archive, self._place)
-                return read_value(archive, RECORDS, constants, cached)
+                return read_value(archive, RECORDS, constants, cached, self._folder)
         except _DAMAGE as error:
             place = self._folder / CHECKPOINT
             raise UserError(

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.ledger.weights import WEIGHTS
-from fluffle.aggregator.strategies.balanced import remembers
+from fluffle.aggregator.strategies.balanced import LESS_SPACE, remembers
 from fluffle.aggregator.strategies.base import innermost
 from fluffle.aggregator.strategies.ca2fl import Ca2fl
 from fluffle.base.links import link
@@ -52,7 +52,11 @@ def check_disk_space(coordinator: Coordinator, folder: Path, states: ClientState
         return False
     state = states.newest(run_id, first[0]) if first else None
     with suppress(OSError):  # a file system may not tell its size
-        _compare(_needs(coordinator, payload_bytes(state or {})), folder, states.folder / run_id)
+        remedy = "choose another --out"
+        if remembers(coordinator.buffer.state):
+            remedy += f". {LESS_SPACE}"
+        needs = _needs(coordinator, payload_bytes(state or {}))
+        _compare(needs, folder, states.folder / run_id, remedy)
     return True
 
 
@@ -74,7 +78,7 @@ def _needs(coordinator: Coordinator, state_bytes: int) -> _Needs:
     )
 
 
-def _compare(needs: _Needs, folder: Path, of_states: Path) -> None:
+def _compare(needs: _Needs, folder: Path, of_states: Path, remedy: str) -> None:
     """of_states: the folder of the run's states, which may be on another disk."""
     # A checkpoint keeps the files that the run has replaced since, and is deleted only when the
     # next one is complete. Without hard links, that one is a third copy.
@@ -88,7 +92,7 @@ def _compare(needs: _Needs, folder: Path, of_states: Path) -> None:
         needed += 2 * needs.states
         in_files = needs.states - MEMORY_BYTES - _size([of_states])
         _warn_if_short(in_files, _existing(of_states), "set TMPDIR to a folder on a larger disk")
-    _warn_if_short(needed - _size(used), folder, "choose another --out")
+    _warn_if_short(needed - _size(used), folder, remedy)
 
 
 def _warn_if_short(needed: int, folder: Path, remedy: str) -> None:

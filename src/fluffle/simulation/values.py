@@ -14,12 +14,14 @@ import dataclasses
 import json
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, cast
 from zipfile import ZipFile
 
 import numpy as np
 from pydantic import BaseModel
 
+from fluffle.aggregator.mapped import have_read, is_mapped, set_aside
 from fluffle.base.errors import UserError, describe
 from fluffle.base.saved import Saved, saved
 from fluffle.schemas.tensors import DTYPES, Array, Tensors, dtype_name, raw
@@ -69,11 +71,15 @@ def read_value(
     records: Mapping[str, type],
     constants: Sequence[Any] = (),
     named: Tensors | None = None,
+    folder: Path | None = None,
 ) -> Any:
-    """Returns the value that ``write_value`` has written. Raises: ValueError, OSError."""
+    """Returns the value that ``write_value`` has written. Raises: ValueError, OSError.
+
+    folder: where arrays that were not in memory are set aside.
+    """
     try:
         document = json.loads(archive.read(_VALUES))
-        reader = _Reader(archive, records, constants, named or {})
+        reader = _Reader(archive, records, constants, named or {}, folder)
         for kind, *rest in document["shared"]:
             reader.add_shared(kind, rest)
         return reader.decoded(document["root"])
@@ -142,7 +148,9 @@ class _Writer:
         by_columns = np.isfortran(array)
         with self._archive.open(f"arrays/{len(self.shared)}", "w", force_zip64=True) as entry:
             entry.write(raw(array.T if by_columns else array))
-        return ["array", dtype, array.shape, by_columns, array.flags.writeable]
+        have_read([array])
+        kind = "mapped" if is_mapped(array) else "array"
+        return [kind, dtype, array.shape, by_columns, array.flags.writeable]
 
 
 class _Reader:
@@ -152,15 +160,22 @@ class _Reader:
         records: Mapping[str, type],
         constants: Sequence[Any],
         named: Tensors,
+        folder: Path | None,
     ) -> None:
         self._archive = archive
         self._named = named
+        self._folder = folder
         self._records = {name: (kind, names_of(kind)) for name, kind in records.items()}
         self._constants = constants
         self._shared: list[Any] = []
 
     def add_shared(self, kind: str, rest: list[Any]) -> None:
-        self._shared.append(self._array(*rest) if kind == "array" else self._record(kind, *rest))
+        if kind == "array":
+            self._shared.append(self._array(*rest))
+        elif kind == "mapped":
+            self._shared += set_aside({"array/0": self._array(*rest)}, self._folder).values()
+        else:
+            self._shared.append(self._record(kind, *rest))
 
     def decoded(self, value: Any) -> Any:
         match value:

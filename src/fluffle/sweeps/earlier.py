@@ -23,16 +23,18 @@ def earlier_defaults(
     runs: each known run as it is stored, and as it is planned now. is_earlier: as in ``SweepPlan``.
     """
     by_mode: dict[str, Experiment] = {}  # rounds and asynchronous runs have different defaults
+    by_folder: dict[str, Experiment] = {}
     for stored, planned in runs:
         began, given = stored.resolved.experiment, planned.resolved.experiment
         if aggregation_as_begun(given, began, is_earlier) != given.aggregation:
             by_mode.setdefault(began.participation.mode, began)
+            by_folder[stored.folder] = began
     if not by_mode:
         return None
 
     def adjust(cell: Cell) -> Cell:
         experiment = cell.resolved.experiment
-        began = by_mode.get(experiment.participation.mode)
+        began = by_folder.get(cell.folder) or by_mode.get(experiment.participation.mode)
         if began is None:
             return cell
         table = aggregation_as_begun(experiment, began, is_earlier)

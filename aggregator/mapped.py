@@ -1,0 +1,121 @@
+"""Tensors that are in a file instead of memory. To their readers, they are read-only arrays.
+
+The system reads the parts that are used, and counts them as this process's memory. So code that
+reads many such arrays calls ``have_read``, which gives these parts back. An array stays valid if
+its file is deleted. The file's disk space is free when its last array is gone.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import mmap
+import os
+import tempfile
+import weakref
+from collections.abc import Iterable
+from pathlib import Path
+from typing import IO
+
+import numpy as np
+
+from fluffle.base.sizes import MIB, human_bytes
+from fluffle.schemas import Tensors
+from fluffle.schemas.codec import packed, unpack
+from fluffle.schemas.tensors import Array
+
+_log = logging.getLogger(__name__)
+
+#: Tensors with fewer bytes stay in memory, which is faster.
+LARGE_BYTES = 4 * MIB
+#: A file's parts are given back whenever this many of its bytes have been read.
+_HELD_BYTES = MIB
+
+# Before Python 3.13, the module mmap keeps each file open, and a process may open only few files.
+_libc = ctypes.CDLL(None, use_errno=True)
+_RANGE = (ctypes.c_void_p, ctypes.c_size_t)
+_libc.mmap.argtypes = (*_RANGE, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
+_libc.mmap.restype = ctypes.c_void_p
+_libc.munmap.argtypes = _RANGE
+_libc.madvise.argtypes = (*_RANGE, ctypes.c_int)
+_FAILED = ctypes.c_void_p(-1).value
+
+
+class _Mapping:
+    """The bytes of a file, for NumPy."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        """Raises: OSError if the file system cannot map files."""
+        size = os.fstat(file.fileno()).st_size
+        address = _libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), 0)
+        if address == _FAILED:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        weakref.finalize(self, _libc.munmap, address, size).atexit = False
+        self._range = address, size
+        self._held = 0
+        self.__array_interface__ = {
+            "version": 3,
+            "data": (address, True),
+            "shape": (size,),
+            "typestr": "|u1",
+        }
+
+    def have_read(self, size: int) -> None:
+        self._held += size
+        if self._held >= _HELD_BYTES:
+            self._held = 0
+            # The whole file, because the system also maps the neighbours of what is read.
+            _libc.madvise(*self._range, mmap.MADV_DONTNEED)
+
+
+def is_large(tensors: Tensors) -> bool:
+    """Returns whether these tensors belong in a file."""
+    return sum([array.nbytes for array in tensors.values()]) >= LARGE_BYTES
+
+
+def in_file(file: IO[bytes]) -> Tensors:
+    """Returns the tensors of a file that ``codec.packed`` has made. The file may then be closed,
+    but must never change. Raises: OSError.
+    """
+    return unpack(np.asarray(_Mapping(file)).data)[1] or {}
+
+
+def set_aside(tensors: Tensors, folder: Path | None) -> Tensors:
+    """Returns copies. Large ones are in a file without a name, which not even a crash leaves
+    behind. folder: on whose disk the file is; None for copies in memory.
+    """
+    if folder is not None and is_large(tensors):
+        try:
+            with tempfile.TemporaryFile(dir=folder) as file:
+                file.writelines(packed({}, tensors))
+                file.flush()
+                return in_file(file)
+        except OSError as error:
+            size = human_bytes(sum(array.nbytes for array in tensors.values()))
+            _log.warning(
+                f"cannot write to {folder} ({error.strerror}), so an update of {size} stays in "
+                "memory",
+                extra={"kind": "stays in memory"},
+            )
+    return {key: array.copy() for key, array in tensors.items()}
+
+
+def is_mapped(array: Array) -> bool:
+    """Returns whether the array is in a file."""
+    return _mapping_of(array) is not None
+
+
+def have_read(arrays: Iterable[Array]) -> None:
+    """Note that these arrays, or slices of arrays, need no memory until they are read again."""
+    for array in arrays:
+        if (mapping := _mapping_of(array)) is not None:
+            mapping.have_read(array.nbytes)
+
+
+def _mapping_of(array: Array) -> _Mapping | None:
+    if array.flags.writeable:
+        return None
+    owner: object = array
+    while isinstance(owner, np.ndarray | memoryview):
+        owner = owner.obj if isinstance(owner, memoryview) else owner.base
+    return owner if isinstance(owner, _Mapping) else None
