@@ -289,7 +289,10 @@ class LeaderLock(RobustChannel):
             return
         if self._regain_until is None:
             self._regain_until = now + 2.5 * self.link.heartbeat_s + 1.0
-            self.link.inform("this aggregator leads again")
+            self.link.inform(
+                "another connection has the lead, perhaps this aggregator's old one. The "
+                "aggregator tries to get the lead back"
+            )
         if now > self._regain_until:
             with self.link.changed:
                 self.usurped = True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -173,8 +174,9 @@ def test_a_leader_whose_network_broke_takes_its_own_lock_again(rabbit, proxy, po
     leader.publish_model(Envelope(b"?"))
 
 
-def test_a_leader_that_was_replaced_hears_of_it(rabbit, proxy, ports):
+def test_a_leader_that_was_replaced_hears_of_it(rabbit, proxy, ports, caplog):
     # Given a leader, and somebody who waits for the lead
+    caplog.set_level(logging.INFO, "fluffle")
     broker = RabbitMQBroker(proxy.url, rabbit.topology.federation, heartbeat_s=1)
     leader = ports.leader(broker)
     leader.consume(10)
@@ -189,6 +191,9 @@ def test_a_leader_that_was_replaced_hears_of_it(rabbit, proxy, ports):
             leader.receive(PATIENCE_S)
         with pytest.raises(LeadershipLost):
             leader.publish_model(Envelope(b"?"))
+    # And its log says who has the lead
+    assert "another connection has the lead" in caplog.text
+    assert "leads again" not in caplog.text
 
 
 def test_a_leader_that_the_broker_lets_go_of_takes_the_lead_again(rabbit, ports, update, until):
