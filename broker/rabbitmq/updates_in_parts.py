@@ -242,7 +242,8 @@ class UpdatesInParts:
     def _forget(self, transfer: Transfer) -> None:
         size = human_bytes(transfer.gathered.parts.size)
         _log.info(
-            f"an update of {size} arrived only in part, because its sender lost the connection"
+            f"an update of {size} arrived only in part. Its sender has stopped sending it, or too "
+            "many updates were incomplete at the same time"
         )
         self._settle(transfer)
 

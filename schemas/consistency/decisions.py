@@ -70,8 +70,8 @@ def _check_trigger(experiment: Settings) -> None:
     table = experiment.aggregation
     if experiment.participation.mode == "cohort":
         raise ValueError(
-            "aggregation.trigger needs participation.mode = 'concurrent'. In the mode 'cohort', a "
-            "version always waits for its whole cohort."
+            "aggregation.trigger needs participation.mode = 'concurrent'. In the mode 'cohort', "
+            "the cohort decides which updates form a version."
         )
     if table.one_by_one:
         raise ValueError(

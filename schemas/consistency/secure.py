@@ -51,7 +51,7 @@ def check_secure(experiment: Settings) -> None:
         "aggregation.keep_updates = false, because masked updates cannot be replayed": (
             aggregation.keep_updates
         ),
-        "aggregation.trigger = 'updates', because the number of updates in a sum must be fixed": (
+        "aggregation.trigger = 'updates', because a sum has room for only a quorum of updates": (
             aggregation.trigger != "updates"
         ),
         (

@@ -73,7 +73,7 @@ def _build(task: Task, model: keras.Model) -> None:
     if model.built:
         return
     raise UserError(
-        "model() returned a model that has no weights, even after Fluffle called it on examples. "
+        "model() returned a model that has no weights, and calling it on examples has failed. "
         "Begin the model with keras.Input(…), or call the model once in model(): "
         f"{printable(str(error), 300)}"
     ) from error

@@ -198,8 +198,8 @@ _CURVES = {
     "bytes": "All bytes that were sent before the version was made: models to clients, and all "
     "updates, whether counted or not.",
     "cost": "Worker-hours, multiplied by their price if the experiment has a price ([cost]). Under "
-    "the virtual clock, every client that trains has its own worker for the whole run. Under "
-    "the real clock, a worker's time goes from its first turn to its last update.",
+    "the virtual clock, the run has as many workers as clients can train at the same time. "
+    "Under the real clock, a worker's time goes from its first turn to its last update.",
 }
 PICTURES = (
     *(
