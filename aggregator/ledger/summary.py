@@ -17,6 +17,7 @@ from fluffle.aggregator.ledger.facts.imbalance import imbalance_of
 from fluffle.aggregator.ledger.facts.lengths import is_unchanged, long_updates
 from fluffle.aggregator.ledger.facts.personal import personal
 from fluffle.aggregator.ledger.facts.privacy import privacy_of
+from fluffle.aggregator.ledger.facts.version_sizes import small_versions
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.record import trained_on
 from fluffle.aggregator.ledger.view import facts, measured_on
@@ -48,6 +49,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
     decline = decline_of(ledger)
     failed = failed_clients(ledger)
     imbalance = imbalance_of(ledger)
+    small = small_versions(ledger)
     return {
         "run_id": now.run_id,
         "status": now.status,
@@ -63,6 +65,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "long_updates": long_updates(ledger),
         "unchanged": is_unchanged(ledger),
         "imbalance": asdict(imbalance) if imbalance else None,
+        "small_versions": asdict(small) if small else None,
         "accuracy": now.metrics.get("accuracy"),
         "loss": now.metrics.get("loss"),
         "metrics": now.of_model,

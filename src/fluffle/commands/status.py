@@ -65,6 +65,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger. Raises: UserError."""
     from fluffle.aggregator.ledger.facts.decline import decline_of
     from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
+    from fluffle.aggregator.ledger.facts.version_sizes import small_versions
     from fluffle.aggregator.ledger.record import trained_on
     from fluffle.aggregator.ledger.view import facts, opened
     from fluffle.monitor.decline import decline_warning
@@ -76,6 +77,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         now = facts(ledger)
         best = ledger.best()
         decline = decline_of(ledger)
+        small = small_versions(ledger)
     status = now.status
     live = glimpse_in(folder, now.run_id) if status == "running" else None
     free = shutil.disk_usage(folder).free
@@ -94,6 +96,7 @@ def of_folder(folder: Path) -> dict[str, Any]:
         "made_at": now.made_at,
         "updates_counted": now.counted,
         "updates_rejected": now.rejected,
+        "small_versions": asdict(small) if small else None,
         "failures": now.failures,
         "failed_clients": [asdict(client) for client in failed],
         "dropouts": now.dropouts,
@@ -157,7 +160,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
 
     from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.display import print_in_two_columns, with_detail
-    from fluffle.monitor.participation import failed_client_rows
+    from fluffle.monitor.participation import failed_client_rows, small_version_rows
     from fluffle.monitor.standstill import rejected_text, why_rejected
     from fluffle.schemas.criterion import metric_text
 
@@ -167,6 +170,7 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
         ("waits", run["waits"] or None),
         ("version", f"{run['versions']} of {run['of_versions']}, made {_ago(run['made_at'])}"),
         ("updates", f"{run['updates_counted']} counted, {rejected}"),
+        *small_version_rows(run),
         *run["transfers"].items(),
         ("lost", f"{run['failures']} failures, {run['dropouts']} dropouts"),
         *failed_client_rows(run["failed_clients"]),

@@ -7,6 +7,7 @@ from typing import Any
 
 from fluffle.aggregator.ledger.facts.absent_clients import AT_THE_END, FAILED, NOT_CHOSEN
 from fluffle.aggregator.ledger.facts.imbalance import Imbalance
+from fluffle.aggregator.ledger.facts.version_sizes import SmallVersions
 
 #: A summary gives the reasons of so many failed clients, and the names of so many others.
 _EXPLAINED_CLIENTS = 3
@@ -16,12 +17,24 @@ _UNUSED = "unused: the run ended before the update's buffer closed"
 _UNCHANGED = "no update has changed a weight. The log of the trainings names the cause."
 
 
+def small_versions_in(found: Mapping[str, Any]) -> SmallVersions | None:
+    """Returns the small versions that a run's summary or status names; None if there are none."""
+    return SmallVersions(**found["small_versions"]) if found.get("small_versions") else None
+
+
+def small_version_rows(found: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Returns the same as a row, or no row."""
+    small = small_versions_in(found)
+    return [("quorum", str(small))] if small else []
+
+
 def participation_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Returns the rows of the summary that name clients."""
+    """Returns the rows of the summary about clients that are missing or stand out."""
     absent = summary.get("absent_clients") or []
     always_failed = {name for one in absent if one["reason"] == FAILED for name in one["clients"]}
     imbalance = summary.get("imbalance")
     return [
+        *small_version_rows(summary),
         *failed_client_rows(summary.get("failed_clients") or [], always_failed),
         *_absent_client_rows([one for one in absent if one["reason"] != FAILED]),
         *([("weights", str(Imbalance(**imbalance)))] if imbalance else []),

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from fluffle.aggregator.ledger.damage import of_each
 from fluffle.aggregator.ledger.facts import sums
 from fluffle.aggregator.ledger.facts.history import TRAIN, history
+from fluffle.aggregator.ledger.facts.version_sizes import SmallVersions
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import opened
@@ -26,6 +27,7 @@ from fluffle.base.errors import needs
 from fluffle.base.outputs import trying_to
 from fluffle.base.rows import Row, as_csv, columns, of_one_type
 from fluffle.config.differences import differences, not_defaults
+from fluffle.monitor.participation import small_versions_in
 from fluffle.results import paper_tables
 from fluffle.results.baselines import BASELINES, FEDERATED, Metrics, baselines_of
 from fluffle.results.heatmap import describe
@@ -84,6 +86,7 @@ class RunResults:
     results: Row
     #: What the metrics describe, such as the clients' own models.
     measured_on: str = OF_GLOBAL
+    small_versions: SmallVersions | None = None
 
 
 def run_folders(folders: Sequence[Path]) -> list[Path]:
@@ -117,6 +120,7 @@ def rows_of(folders: Sequence[Path], target: float | None = None) -> list[Row]:
     places = run_folders(folders)
     names = names_of(places)
     runs = results_of(places, target)
+    warn_of_small_versions(runs)
     experiments = [run.experiment for run in runs]
     named = {key for experiment in experiments for key in not_defaults(experiment)}
     named.discard("experiment.seed")
@@ -211,6 +215,14 @@ def warn_of_unlike(rows: Sequence[Row]) -> None:
         labels = (row.get(NAME) or label_of({name: row[name] for name in names}) for row in means)
         counts = (f"{label}: {row['seeds']}" for label, row in zip(labels, means, strict=True))
         _log.warning("The settings have different numbers of seeds (%s)", "; ".join(counts))
+
+
+def warn_of_small_versions(runs: Sequence[RunResults]) -> None:
+    """Warn of runs whose versions were far below the quorum that a table names."""
+    if small := [run for run in runs if run.small_versions]:
+        others = ", ".join(run.folder.name for run in small[1:])
+        also = f" These runs were also far below their quorum: {others}" if others else ""
+        _log.warning("%s: %s%s", small[0].folder.name, small[0].small_versions, also)
 
 
 def with_names(rows: Sequence[Row], names: Sequence[str]) -> list[Row]:
@@ -345,7 +357,8 @@ def _read(folder: Path, target: float | None) -> RunResults:
     result["rejected"] = sum(summary["updates_rejected"].values())
     result["time_s"] = summary["wall_s"]
     result |= {n: value for n, value in last.items() if n.startswith(TRAIN) and n not in result}
-    return RunResults(folder, experiment, result | spent, summary["measured_on"])
+    small = small_versions_in(summary)
+    return RunResults(folder, experiment, result | spent, summary["measured_on"], small)
 
 
 def _of_baselines(folder: Path) -> dict[str, Metrics]:

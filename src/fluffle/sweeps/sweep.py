@@ -105,6 +105,8 @@ class Sweep:
         stopped = ladder.stopped_at() if ladder else {}
         experiments = {run.folder: run.experiment for run in runs}
         variants = variants_of(experiments, warn=not self._has_warned)
+        if not self._has_warned:
+            results.warn_of_small_versions(runs)
         self._has_warned = True
         rows = []
         for run in runs:

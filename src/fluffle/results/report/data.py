@@ -21,6 +21,7 @@ from fluffle.aggregator.ledger.facts.history import training_metrics
 from fluffle.aggregator.ledger.facts.personal import personal, with_own_models
 from fluffle.aggregator.ledger.facts.privacy import epsilons, privacy_of
 from fluffle.aggregator.ledger.facts.sites import Site
+from fluffle.aggregator.ledger.facts.version_sizes import VersionSizes, version_sizes
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import facts, measured_on, opened, updates
@@ -176,6 +177,8 @@ class RunData:
     name: str = ""
     #: A warning if the last version is much worse than the best one.
     warning: str | None = None
+    #: None if the quorum plays no part in the run.
+    sizes: VersionSizes | None = None
     #: The run's sites, and the metrics that each has shared, the newest first.
     sites: Sequence[Site] = ()
     site_results: Mapping[str, Sequence[SiteResult]] = field(default_factory=dict)
@@ -240,6 +243,7 @@ def read_run(folder: Path, label: str) -> RunData:
             personal=personal(ledger, now.own_models) or {},
             turns=_turns(folder / EVENTS, now.elapsed_s),
             warning=decline_warning(decline_of(ledger), folder),
+            sizes=version_sizes(ledger),
             sites=now.sites,
             baselines=baselines.metrics() if baselines else {},
             measured_on=measured_on(ledger, now),

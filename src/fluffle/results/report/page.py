@@ -155,6 +155,7 @@ def _render(
     spent = tables.to_target(runs)
     many = len(labels) > _COLUMNS
     warnings = [(run.label, run.warning) for run in runs if run.warning]
+    warnings += [(run.label, str(run.sizes.small)) for run in runs if run.sizes and run.sizes.small]
     if doubt := doubt_about_tests({run.folder: run.experiment for run in runs}):
         warnings.append(("Test examples", doubt))
     return environment.get_template("page.html.j2").render(

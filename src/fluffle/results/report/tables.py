@@ -36,7 +36,7 @@ def facts(runs: list[RunData]) -> dict[str, list[str]]:
     series = series_of(runs)
     is_marked = any(run.measured_on != OF_GLOBAL for run in runs)
     rows: dict[str, Callable[[Series], str]] = {
-        "strategy": _same(_strategy),
+        "strategy": _strategy,
         "task": _same(
             lambda run: f"{run.experiment.task.name}, {run.experiment.everybody:,} clients"
         ),
@@ -239,8 +239,8 @@ def _seeds(series: Series) -> str:
     return ", ".join(map(str, seeds)) if len(seeds) <= 6 else f"{len(seeds)} seeds"
 
 
-def _strategy(run: RunData) -> str:
-    experiment = run.experiment
+def _strategy(series: Series) -> str:
+    experiment = series.first.experiment
     who = (
         f"cohorts of {experiment.in_flight:,}"
         if experiment.participation.mode == "cohort"
@@ -250,7 +250,19 @@ def _strategy(run: RunData) -> str:
         who = f"{who}, {len(experiment.residents):,} sites"
     mu = experiment.training.proximal_mu
     name = experiment.aggregation.strategy + (f" with FedProx, mu = {mu:g}" if mu else "")
-    return f"{name}, K = {experiment.quorum:,}, {who}"
+    return ", ".join(filter(None, (name, _quorum(series), who)))
+
+
+def _quorum(series: Series) -> str:
+    """Returns K, with the usual number of updates if that differs; "" if K plays no part."""
+    usual = sorted({run.sizes.usual for run in series.runs if run.sizes})
+    if not usual:
+        return ""
+    quorum = series.first.experiment.quorum
+    if usual == [quorum]:
+        return f"K = {quorum:,}"
+    span = f"{usual[0]:,}" if len(usual) == 1 else f"{usual[0]:,} to {usual[-1]:,}"
+    return f"K = {quorum:,} (but a version usually had {span})"
 
 
 def _privacy(run: RunData) -> str:
