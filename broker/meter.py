@@ -16,15 +16,19 @@ _STALLED_S = 60.0
 class Meter:
     """One thread adds the bytes, and any thread may read the progress."""
 
-    def __init__(self, activity: str, size: int) -> None:
+    def __init__(self, activity: str, size: int, earlier: Meter | None = None) -> None:
+        """earlier: the meter of an attempt that did not end."""
         self._activity = activity
         self._size = size
+        #: As ``Progress.furthest``.
+        self.furthest: int = earlier.furthest if earlier and earlier._size == size else 0
         #: Times, each with the bytes that had passed until then.
         self._marks = deque([(time.monotonic(), 0)], maxlen=_RECENT)
 
     def add(self, size: int) -> None:
         """Count a part that has arrived."""
         self._marks.append((time.monotonic(), self._marks[-1][1] + size))
+        self.furthest = max(self.furthest, self._marks[-1][1])
 
     @property
     def is_stalled(self) -> bool:

@@ -18,6 +18,9 @@ class Progress(NamedTuple):
     activity: str
     percent: int
     bytes_a_second: int
+    #: The most bytes that the transfer has ever reached, also before it began again. With several
+    #: transfers, their sum. The header does not have this number.
+    furthest: int = 0
 
     @classmethod
     def of(cls, headers: Mapping[str, int | str]) -> Self | None:

@@ -57,6 +57,8 @@ class ModelsInParts:
         self._id = secrets.token_hex(8)
         self._whole = Newest()
         self._fetch: _Fetch | None = None
+        #: The meter of the last download, until a download ends.
+        self._meter: Meter | None = None
         #: Where the next model will begin in the stream, if reading ahead pays.
         self._next_offset: int | None = None
         self._peek: Peek | None = None
@@ -68,6 +70,12 @@ class ModelsInParts:
         if fetch is None or fetch.notice is None or fetch.download.is_gone:
             return None
         return None if fetch.meter.is_stalled else fetch.meter.progress()
+
+    @property
+    def furthest(self) -> int:
+        """As ``Progress.furthest``. It stays when a download stands still."""
+        meter = self._meter
+        return meter.furthest if meter else 0
 
     def offer(self, envelope: Envelope) -> None:
         """Take a model or a notice from the mailbox."""
@@ -156,7 +164,8 @@ class ModelsInParts:
 
     def _begin(self, parts: Parts, notice: Envelope | None) -> None:
         download = Download(self._link, self._stream, ReceivedParts(parts, InMemory), self._on_part)
-        self._fetch = _Fetch(download, Meter("downloading", parts.size), notice, time.monotonic())
+        self._meter = Meter("downloading", parts.size, self._meter)
+        self._fetch = _Fetch(download, self._meter, notice, time.monotonic())
 
     def _see_next(self, message: Envelope) -> None:
         offset = self._peek.offset if self._peek else None
@@ -182,6 +191,7 @@ class ModelsInParts:
         if fetch.notice is None or not download.received.complete:
             return
         self._fetch = None
+        self._meter = None
         self._whole.offer(joined(fetch.notice, download.received.take()))
         speed = fetch.meter.progress().bytes_a_second
         pays = fetch.parts.size > _AHEAD_BYTES and speed > _AHEAD_SPEED

@@ -37,7 +37,7 @@ class Upload:
                 # With a slow network or a speed limit, a few parts may have needed all that time.
                 longest = max(longest // 4, MIN_PART_BYTES)
                 self._publisher.link.inform("an upload has stood still for long, and starts again")
-            self.meter = Meter("uploading", self._update.size)
+            self.meter = Meter("uploading", self._update.size, self.meter)
             self._moved_at = None
 
     def _send_as(self, parts: Parts) -> bool:

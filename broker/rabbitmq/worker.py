@@ -124,8 +124,10 @@ class RabbitMQWorkerPort(Port):
 
     def progress(self) -> Progress | None:
         # No lock: a display holds its own lock here, which the log needs while it holds ours.
-        uploads = self._uploads[:1]
-        return uploads[0].meter.progress() if uploads else self._models.progress
+        meters = [upload.meter for upload in self._uploads[:]]
+        shown = meters[0].progress() if meters else self._models.progress
+        furthest = self._models.furthest + sum(meter.furthest for meter in meters)
+        return shown._replace(furthest=furthest) if shown else None
 
     def newest_model(self) -> Envelope | None:
         with self._changed:

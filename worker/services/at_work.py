@@ -12,6 +12,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from fluffle.schemas.progress import Progress
+from fluffle.schemas.stillness import Stillness
+from fluffle.worker.services.watch import Patience, Watch
+from fluffle.worker.training.pulse import Stretch, beating
 
 #: The time in seconds after which a worker reports a training.
 LONG_S = 2.0
@@ -20,6 +27,28 @@ LONG_S = 2.0
 AGAIN_S = 60.0
 #: The same during a transfer, whose progress people watch.
 OFTEN_S = 5.0
+#: No shorter pause, in seconds, is long for a worker.
+_LEAST_S = 90.0
+_REMEDY = (
+    "If this is longer than it should take, check the code and the drive with the data, then kill "
+    "the worker and start it again."
+)
+
+
+class LongTraining(NamedTuple):
+    """What a worker reports about a training."""
+
+    client: str
+    stillness: Stillness
+
+
+@dataclass(eq=False)
+class _Turn:
+    client: str
+    watch: Watch
+    #: The times of the next look at its progress, and of its next report.
+    look_at: float
+    report_at: float
 
 
 class AtWork:
@@ -31,50 +60,51 @@ class AtWork:
         """clock: returns the time in seconds since an arbitrary moment."""
         self._clock = clock
         self._lock = threading.Lock()
-        #: For each turn: its client, and the time of its next report.
-        self._due: dict[object, tuple[str, float]] = {}
-        self._without_model: list[str] = []
+        self._turns: list[_Turn] = []
+        self._patience = Patience(_LEAST_S, _REMEDY)
         self._quiet_since = clock()
+
+    def forget_pauses(self) -> None:
+        """Call this for a new run, whose trainings may have other pauses."""
+        self._patience.forget()
 
     @contextmanager
     def on(self, client: str) -> Iterator[None]:
-        """Inside this context, the client counts as being in training."""
-        turn = object()
-        with self._lock:
-            self._due[turn] = client, self._clock() + LONG_S
-        try:
-            yield
-        finally:
+        """Inside this context, this thread's work counts as the client's training."""
+        with beating() as pulse:
+            watch = Watch(pulse, f"client {client}", self._patience, self._clock)
+            due = self._clock() + LONG_S
+            turn = _Turn(client, watch, due, due)
             with self._lock:
-                del self._due[turn]
+                self._turns.append(turn)
+            try:
+                yield
+            finally:
+                with self._lock:
+                    self._turns.remove(turn)
+                    watch.end()
 
-    @contextmanager
-    def fetching(self, client: str) -> Iterator[None]:
-        """Inside this context, the client is reported only during a transfer, so that the
-        aggregator publishes a lost model again.
-        """
-        with self._lock:
-            self._without_model.append(client)
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._without_model.remove(client)
+    def news(self, transfer: Progress | None = None) -> list[LongTraining | None]:
+        """Returns the trainings that take long and should be reported to the aggregator now. If an
+        entry is None, the worker should only report that it is alive.
 
-    def news(self, transfers: bool = False) -> list[str | None]:
-        """Returns the clients whose training takes long and should be reported to the aggregator
-        now. If an entry is None, the worker should only report that it is alive.
-
-        transfers: whether the worker is downloading or uploading.
+        transfer: the worker's present download or upload.
         """
         now = self._clock()
-        found = list[str | None]()
+        found = list[LongTraining | None]()
         with self._lock:
-            for turn, (client, due) in self._due.items():
-                if now >= due and (transfers or client not in self._without_model):
-                    self._due[turn] = client, now + AGAIN_S
-                    found.append(client)
-        if not found and now - self._quiet_since >= (OFTEN_S if transfers else AGAIN_S):
+            for turn in self._turns:
+                # Without its model, a turn is reported only during a transfer, so that the
+                # aggregator publishes a lost model again.
+                has_model = turn.watch.pulse.stretch is not Stretch.DOWNLOAD
+                is_due = now >= turn.report_at and (has_model or transfer is not None)
+                if is_due or now >= turn.look_at:
+                    turn.look_at = now + OFTEN_S
+                    stillness = turn.watch.look(transfer)
+                if is_due:
+                    turn.report_at = now + AGAIN_S
+                    found.append(LongTraining(turn.client, stillness))
+        if not found and now - self._quiet_since >= (OFTEN_S if transfer else AGAIN_S):
             found.append(None)
         if found:
             self._quiet_since = now

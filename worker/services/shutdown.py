@@ -16,6 +16,7 @@ import threading
 from abc import ABC, abstractmethod
 
 from fluffle.broker import Closed, Envelope, WorkerPort
+from fluffle.worker.training.pulse import Stretch, begin
 
 _log = logging.getLogger(__name__)
 
@@ -47,6 +48,7 @@ class Shutdown:
         Raises: MessageTooLarge, Closed. If the worker stops and the broker does not confirm the
         message in time, the error is also ``Closed``.
         """
+        begin(Stretch.UPLOAD)
         this = object()
         self._unconfirmed.add(this)
         if self.told.is_set():

@@ -60,6 +60,7 @@ from fluffle.worker.services.turnstile import Turnstile
 from fluffle.worker.services.unchanged import warn_if_unchanged, why_unchanged
 from fluffle.worker.training.interface import LocalTrainer
 from fluffle.worker.training.interrupt import TrainingStopped
+from fluffle.worker.training.pulse import Stretch, beat, begin
 
 _log = logging.getLogger(__name__)
 
@@ -205,11 +206,10 @@ class Slot:
                     with self._span.start("initialise"):
                         return self._initialise(assignment, plan)
                 case steps.Fetch(seen):
-                    with (
-                        self._span.start("wait for model"),
-                        self._worker.at_work.fetching(assignment.client),
-                    ):
+                    begin(Stretch.DOWNLOAD)
+                    with self._span.start("wait for model"):
                         model = self._fetch(assignment, seen)
+                    begin(Stretch.LOADING)
                     return model and as_received(model)
                 case steps.Available(next_start):
                     return self._wait_for_device(next_start, assignment.run)
@@ -287,9 +287,11 @@ class Slot:
             if self._came_back and any(isinstance(s, Noise) for s in step.model.plan.update or ()):
                 self._warn_noise_again(step.assignment)
             stop = self._stop_of(trainer, step.model)
+            begin(Stretch.TRAINING)
             with self._span.start("train", base_version=step.model.version):
                 trained = train_turn(trainer, step, state, stop)
             self._live_on(step.takes_s(trained.examples) - trained.seconds, step.model)
+            begin(Stretch.ENCODING)
             of_turn = payload_bytes(step.assignment.tensors or {})
             facts = {
                 "worker": self._worker.worker_id,
@@ -443,3 +445,4 @@ class Slot:
     def _wait(self, seconds: float) -> None:
         if 0 < seconds < math.inf:
             self._stop.wait(min(seconds, threading.TIMEOUT_MAX))
+            beat()  # a simulated device is meant to take this time

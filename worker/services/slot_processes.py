@@ -39,10 +39,12 @@ from fluffle.worker.services.job_slot import (
     open_slot,
 )
 from fluffle.worker.services.process_set_up import processes_with_task
+from fluffle.worker.services.step_file import steps_in, writing_steps
 from fluffle.worker.tasks import registry
 from fluffle.worker.tasks.description import describe
 from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, watched
+from fluffle.worker.training.pulse import counting
 
 _log = logging.getLogger(__name__)
 
@@ -106,12 +108,13 @@ class SlotProcesses:
             raise TrainingStopped  # start no processes for a run that has just ended
         # A process that trains reads no messages, so it looks for this file.
         stop_file = Path(tempfile.gettempdir(), f"fluffle-stop-{secrets.token_hex(16)}")
+        step_file = Path(tempfile.gettempdir(), f"fluffle-steps-{secrets.token_hex(16)}")
         try:
-            future = self._submit(plan, base, job, stop_file)
+            future = self._submit(plan, base, partial(_train, job, stop_file, step_file))
             if future is None:
                 return None
             started = time.perf_counter()
-            with watched(stop, stop_file.touch):
+            with watched(stop, stop_file.touch), counting(partial(steps_in, step_file)):
                 done = future.result()
         except Broken:
             with self._lock:
@@ -120,6 +123,7 @@ class SlotProcesses:
             return None
         finally:
             stop_file.unlink(missing_ok=True)
+            step_file.unlink(missing_ok=True)
         if (trained := self._result_of(done)) is not None:
             # For a simulated device, the wait for a process counts.
             trained.seconds = time.perf_counter() - started
@@ -138,8 +142,12 @@ class SlotProcesses:
     @contextmanager
     def here(self, plan: Plan) -> Iterator[LocalTrainer]:
         """Lends the one trainer of this process. Slots that take turns need only one model."""
-        with self._turn_here:
+        with counting(lambda: None):
+            self._turn_here.acquire()
+        try:
             yield self._here.of(plan)
+        finally:
+            self._turn_here.release()
 
     def close(self) -> None:
         """Wait for the trainings in progress, and end the processes. A later training starts new
@@ -151,7 +159,7 @@ class SlotProcesses:
             self._here.clear()
 
     def _submit(
-        self, plan: Plan, tensors: Tensors, job: Job, stop_file: Path
+        self, plan: Plan, tensors: Tensors, train: Callable[[_Base, Trainers], TrainingResult]
     ) -> Future[Done[TrainingResult]] | None:
         with self._lock:
             if self._base is None or self._base.plan != plan:
@@ -161,7 +169,7 @@ class SlotProcesses:
                 self._base = _Base(plan, tensors)
             if self._executor is None:
                 return None
-            return self._executor.submit(do, partial(_train, self._base, job, stop_file))
+            return self._executor.submit(do, partial(train, self._base))
 
     def _evaluate_on_gpu(self, plan: Plan, weights: Tensors, scope: Scope) -> _Measured | None:
         with self._lock:  # processes must not start while this one takes its room on the GPU
@@ -291,8 +299,11 @@ def _open_slot(plan: Plan, weights: Spec) -> None:
     open_slot(lambda plan: trainer, is_elsewhere=True)
 
 
-def _train(base: _Base, job: Job, stop_file: Path, trainers: Trainers) -> TrainingResult:
-    return trainers.of(base.plan).train(base.tensors, job, stop_file.exists)
+def _train(
+    job: Job, stop_file: Path, step_file: Path, base: _Base, trainers: Trainers
+) -> TrainingResult:
+    with writing_steps(step_file):
+        return trainers.of(base.plan).train(base.tensors, job, stop_file.exists)
 
 
 def _evaluate(plan: Plan, weights: Tensors, scope: Scope, trainers: Trainers) -> _Measured:

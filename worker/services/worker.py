@@ -24,6 +24,7 @@ from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
 from fluffle.schemas.headers import TRAINED_ON
 from fluffle.schemas.messages import ModelNotice
+from fluffle.schemas.stillness import Stillness
 from fluffle.worker.engines.hardware import device_in_use
 from fluffle.worker.services.incoming import models
 from fluffle.worker.services.shutdown import Service
@@ -151,6 +152,8 @@ class WorkerService(Service):
         run_id = model.run.run_id
         self._log_presence(f"{self.worker_id} joined run {run_id} with {self._slots} slots")
         known = before is not None and before.run_id == model.run.run_id
+        if not known:
+            self._shared.at_work.forget_pauses()
         if not known and not self._shared.simulate_devices and describes_devices(model.plan):
             _log.info(
                 f"run {model.run.run_id} describes simulated devices ([devices]), but this worker "
@@ -162,16 +165,23 @@ class WorkerService(Service):
         """Report to the aggregator which trainings take long, or that this worker is alive."""
         for device in {device_in_use(), *self._processes.devices} - self._announced_devices:
             self._emit(run, device, kind="joined", slots=self._slots)
-        for client in self._shared.at_work.news(self._shared.port.progress() is not None):
-            kind = "joined" if client is None else "training"
-            self._emit(run, kind=kind, client=client, slots=self._slots)
+        for long in self._shared.at_work.news(self._shared.port.progress()):
+            if long is None:
+                self._emit(run, kind="joined", slots=self._slots)
+            else:
+                client, still = long
+                self._emit(run, still=still, kind="training", client=client, slots=self._slots)
 
-    def _emit(self, run: RunStamp, device: str | None = None, **about: Any) -> None:
+    def _emit(
+        self, run: RunStamp, device: str | None = None, still: Stillness | None = None, **about: Any
+    ) -> None:
         device = device or device_in_use()
         self._announced_devices.add(device)
         event = Event(run=run, worker=self.worker_id, **about)
         progress = self._shared.port.progress()
         headers = progress.headers() if progress else {}
+        if still:
+            headers |= still.headers()
         if device:
             headers[TRAINED_ON] = device
         self._shared.port.emit(Envelope.of(event, headers))

@@ -16,6 +16,7 @@ gate::
     held-out metrics ──> [evaluation]? ─> take out metrics ─> hours? ─> updates an hour? ─> bytes?
             ─> as above, with their values in the audit log
     event ──> hours? ─> audit: event ─> send    anything else ──> audit: withheld
+    report ──> hours? ─> with [privacy], without the pauses of the computation ─> as an event
     letter ──> hours? ─> bytes? ─> audit: sending, with its content ─> send
 
 With secure aggregation, a masked update cannot be checked. So the service gives the gate an
@@ -62,6 +63,7 @@ from fluffle.schemas.headers import EVALUATION_FIELDS, FACTS, RATIONED
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.site_metrics import site_of
+from fluffle.schemas.stillness import Stillness
 from fluffle.schemas.tables.steps import Clip
 from fluffle.worker.services.masker import Masker
 from fluffle.worker.site.audit import AuditLog
@@ -324,19 +326,25 @@ class Gate:
         if known:
             self._port.emit(envelope)
 
-    def report(self, event: Event, is_logged: bool) -> bool:
+    def report(
+        self, event: Event, stillness: Stillness, of_transfers: Stillness, is_logged: bool
+    ) -> bool:
         """Send an event that repeats during a training; returns whether it was sent. Any thread may
         call this method.
 
+        of_transfers: replaces ``stillness`` under a privacy budget, which does not cover pauses
+        that depend on the data. The aggregator could work it out from the times of the reports.
         is_logged: whether the audit log has the one line that stands for all repetitions.
         """
         # Only the site's own thread reads a changed policy. Until then, nothing leaves.
         if self._shut() or (self._file is not None and self._file.look() != self._file.content):
             return False
         progress = self.progress()
-        envelope = Envelope.of(event, progress.headers() if progress else None)
+        tells_pauses = self._policy.privacy is None
+        headers = (stillness if tells_pauses else of_transfers).headers()
+        envelope = Envelope.of(event, headers | (progress.headers() if progress else {}))
         if not is_logged:
-            self._log("event", envelope, repeats=True)
+            self._log("event", envelope, repeats=True, tells_pauses=tells_pauses)
         self._port.emit(envelope)
         return True
 

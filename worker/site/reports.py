@@ -1,41 +1,97 @@
-"""Tells the aggregator that a site is at work, so that its answer does not count as overdue."""
+"""Tells the aggregator that a site is at work, and for how long this work has not moved."""
 
 from __future__ import annotations
 
+import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from fluffle.broker import Closed
+from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, RunStamp, UserError
 from fluffle.worker.services.at_work import LONG_S, OFTEN_S
+from fluffle.worker.services.watch import Patience, Watch
 from fluffle.worker.site.gate import Gate
+from fluffle.worker.training.pulse import Stretch, beating
+
+_log = logging.getLogger(__name__)
+
+#: No shorter pause, in seconds, is long for a site.
+_LEAST_S = 30.0
+_REMEDY = (
+    "If this is longer than it should take, check the code and the drive with the data, then stop "
+    "the site and start it again."
+)
 
 
-@contextmanager
-def reporting(gate: Gate, run: RunStamp, client: str) -> Iterator[threading.Event]:
-    """Inside this context, a thread reports the site's work, unless the work is short.
+class Reports:
+    """Watches the work of a site's thread."""
 
-    Set the yielded event when the weights are here. Until then, only a download that moves counts
-    as work, so that the aggregator publishes a lost model again.
-    """
-    event = Event(run=run, kind="training", worker=client, client=client, slots=1)
-    has_weights = threading.Event()
-    done = threading.Event()
+    def __init__(
+        self, gate: Gate, client: str, stop: threading.Event, abandon: Callable[[], None]
+    ) -> None:
+        """stop: set when the site should stop.
+        abandon: called in another thread if the site should stop, but its work stands still.
+        """
+        self._gate = gate
+        self._client = client
+        self._stop = stop
+        self._abandon = abandon
+        self._run_id = ""
+        self._patience = Patience(_LEAST_S, _REMEDY)
+        self._watch: Watch | None = None
 
-    def report() -> None:
+    @property
+    def standstill(self) -> str:
+        """As ``Watch.standstill``."""
+        watch = self._watch
+        return watch.standstill if watch else ""
+
+    @contextmanager
+    def during(self, run: RunStamp, version: int) -> Iterator[None]:
+        """Inside this context, another thread reports this thread's work, unless it is short."""
+        if run.run_id != self._run_id:
+            self._run_id = run.run_id
+            self._patience.forget()
+        done = threading.Event()
+        with beating() as pulse:
+            watch = self._watch = Watch(pulse, f"version {version}", self._patience)
+            thread = threading.Thread(
+                target=self._report, args=(run, watch, done), name="reports", daemon=True
+            )
+            thread.start()
+            try:
+                yield
+            finally:
+                done.set()
+                thread.join()
+                watch.end()
+
+    def name_version(self, version: int) -> None:
+        """Name this version in the log, because a download may bring a newer one."""
+        assert self._watch is not None, "only called during the work"
+        self._watch.subject = f"version {version}"
+
+    def _report(self, run: RunStamp, watch: Watch, done: threading.Event) -> None:
+        event = Event(run=run, kind="training", worker=self._client, client=self._client, slots=1)
         pause_s = LONG_S
         is_logged = False
-        with suppress(Closed, UserError):  # the site's own thread meets the same error
-            while not done.wait(pause_s):
-                if has_weights.is_set() or gate.progress():
-                    is_logged |= gate.report(event, is_logged)
-                pause_s = OFTEN_S
+        while not done.wait(pause_s):
+            pause_s = OFTEN_S
+            transfer = self._gate.progress()
+            stillness = watch.look(transfer)
+            if watch.standstill and self._stop.is_set():
+                self._leave(run)
+                return
+            # A download that stands still is no work, so that a lost model is published again.
+            if watch.pulse.stretch is not Stretch.DOWNLOAD or transfer:
+                with suppress(Closed, UserError):  # the site's own thread meets the same error
+                    is_logged |= self._gate.report(
+                        event, stillness, watch.without_computation(), is_logged
+                    )
 
-    thread = threading.Thread(target=report, name="reports", daemon=True)
-    thread.start()
-    try:
-        yield has_weights
-    finally:
-        done.set()
-        thread.join()
+    def _leave(self, run: RunStamp) -> None:
+        _log.warning("the site stops without an answer, because its work shows no progress")
+        with suppress(Closed, UserError):
+            self._gate.emit(Envelope.of(Event(run=run, kind="left", worker=self._client)))
+        self._abandon()

@@ -50,7 +50,7 @@ from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.last_version import keep_last_version
 from fluffle.worker.site.overlap import Overlap
 from fluffle.worker.site.participation import CannotLoad, Participation, turn_for
-from fluffle.worker.site.reports import reporting
+from fluffle.worker.site.reports import Reports
 from fluffle.worker.site.states import state_for
 from fluffle.worker.site.statistics_answer import answer_request
 from fluffle.worker.site.studies import Studies
@@ -60,6 +60,7 @@ from fluffle.worker.tasks.registry import open_data
 from fluffle.worker.tasks.same_task import OtherTask
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import LocalTrainer
+from fluffle.worker.training.pulse import Stretch, begin
 
 _log = logging.getLogger(__name__)
 
@@ -91,6 +92,7 @@ class ResidentService(Service):
         secret: bytes = _SECRET,
         on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
         on_turn: Callable[[Message | None], None] = lambda answer: None,
+        abandon: Callable[[], None] = lambda: None,
         open_task: Callable[[Plan], Task] = open_data,
         make_trainer: Callable[[Plan], LocalTrainer] = make_tried_trainer,
     ) -> None:
@@ -103,6 +105,7 @@ class ResidentService(Service):
         secret: fixes the random numbers of trainings, and the noise of statistics.
         on_model: called with every model or notice, and the bytes received since the last one.
         on_turn: called with every answer that was sent.
+        abandon: ends the process. Called in another thread if the work hangs after ``stop``.
         open_task: a function that reads the site's data, and returns the plan's task.
         """
         self._gate = gate
@@ -130,6 +133,7 @@ class ResidentService(Service):
             Overlap(models_folder and models_folder.with_name(f".{models_folder.name}-trained")),
         )
         self._shutdown = self._site.shutdown
+        self._reports = Reports(gate, client, self._shutdown.told, abandon)
         #: The site's part in the present run; None between two runs.
         self._part: Participation | None = None
         #: The run whose aggregator was told that this site has joined.
@@ -149,6 +153,8 @@ class ResidentService(Service):
     @property
     def activity(self) -> str:
         """What the site does now, as the end of a sentence. For any thread."""
+        if standstill := self._reports.standstill:
+            return f"{self._activity}, but {standstill}"
         closed = self._gate.why_closed
         return f"waits, because {closed}" if closed else self._activity
 
@@ -214,18 +220,18 @@ class ResidentService(Service):
         return False
 
     def _take_part(self, model: GlobalModel) -> None:
-        with reporting(self._gate, model.run, self._client) as has_weights:
-            has_weights.set()  # loading a study's libraries is work, too
+        with self._reports.during(model.run, model.version):  # loading libraries is work, too
             part = self._owes_answer(model)
             if part is None:
                 return
-            has_weights.clear()
+            begin(Stretch.DOWNLOAD)
             whole = self._site.with_weights(model)
-            has_weights.set()
+            begin(Stretch.LOADING)
             if whole is None or whole.final or not whole.plan.admits(self._client):
                 return
             # During a download, the policy or an approval may have changed.
             if whole is model or self._owes_answer(whole):
+                self._reports.name_version(whole.version)
                 self._contribute(part, whole)
 
     def _owes_answer(self, model: GlobalModel) -> Participation | None:

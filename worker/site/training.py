@@ -21,6 +21,7 @@ from fluffle.worker.site.counted_states import CountedStates
 from fluffle.worker.site.held_out import HeldOut, measure
 from fluffle.worker.site.states import SiteStates, state_for
 from fluffle.worker.training.interface import Scope
+from fluffle.worker.training.pulse import Stretch, begin
 
 _log = logging.getLogger(__name__)
 
@@ -58,12 +59,16 @@ def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
     trainer = site.trainers.of(model.plan)
     state = _load(site, model) if model.plan.keeps_state else None
     scope = Scope(model.version, at_site=True, state=state)
+    begin(Stretch.MEASURING_GLOBAL)
     of_global = measure(trainer, model.tensors, scope, site.gate.policy)
     of_global = of_global._replace(overlap=site.overlap.finding)
     seed = seed_for(site.secret, model)
+    begin(Stretch.TRAINING)
     trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
     warn_if_unchanged(step, why_unchanged(step, trained))
+    begin(Stretch.MEASURING_LOCAL)
     of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=trained.state))
+    begin(Stretch.ENCODING)
     facts = {
         "worker": site.client,
         "slot_s": time.perf_counter() - started,

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 import sysconfig
+import threading
 import traceback
+from itertools import dropwhile
 from types import FrameType
 
 #: The beginning of the name of a module that Fluffle has loaded from a user's file.
@@ -28,9 +31,30 @@ def keep_own_frames(error: BaseException, frames: list[str]) -> None:
     error.__dict__[_KEPT] = frames
 
 
+def own_places(thread: int) -> list[str]:
+    """Returns the lines of the user's code at which this thread is now, the innermost first.
+
+    If it has none, a library may have called that code in a thread that Python did not start, as
+    ``tf.data`` does. No file is read, because a drive may be what hangs.
+    """
+    frames = sys._current_frames()
+    started = {one.ident for one in threading.enumerate() if not one.name.startswith("Dummy-")}
+    stack = [*traceback.walk_stack(frames[thread])] if thread in frames else []
+    # The program that has started Fluffle is outermost, and says nothing.
+    called = [*dropwhile(lambda step: not _is_fluffle(step[0]), reversed(stack))]
+    own = [step for step in reversed(called) if _is_own(step[0])]
+    for other in frames.keys() - started:
+        own = own or [step for step in traceback.walk_stack(frames[other]) if _is_own(step[0])]
+    return [f"{frame.f_code.co_filename}:{line} ({frame.f_code.co_name})" for frame, line in own]
+
+
 def _is_own(frame: FrameType) -> bool:
     file = frame.f_code.co_filename
     if file.startswith(_STANDARD_LIBRARY) or any(part in file for part in _NOT_OWN):
         return False
+    return not _is_fluffle(frame)
+
+
+def _is_fluffle(frame: FrameType) -> bool:
     module = str(frame.f_globals.get("__name__"))
-    return module.startswith(OWN_MODULE) or module.partition(".")[0] != "fluffle"
+    return module.partition(".")[0] == "fluffle" and not module.startswith(OWN_MODULE)

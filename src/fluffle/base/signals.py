@@ -38,6 +38,35 @@ def stopping(stop: Any) -> Iterator[None]:
             signal.signal(number, handler)
 
 
+@contextmanager
+def stopping_at_once(stop: Callable[[], None]) -> Iterator[None]:
+    """Inside this context and ``stopping``, another thread calls ``stop`` after Ctrl-C or SIGTERM.
+
+    Python runs a handler only when the main thread returns from compiled code, which may be never.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+
+    def listen() -> None:
+        with open(reading, "rb", buffering=0) as numbers:
+            while number := numbers.read(1):
+                if ord(number) in (signal.SIGINT, signal.SIGTERM):
+                    stop()
+
+    threading.Thread(target=listen, name="signals", daemon=True).start()
+    # A task may fork processes, and end them with a signal that is not meant for this one.
+    os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
+    before = signal.set_wakeup_fd(writing)
+    try:
+        yield
+    finally:
+        signal.set_wakeup_fd(before)
+        os.close(writing)
+
+
 def start(module: str, words: Sequence[str], log: Path, environment: Mapping[str, str]) -> Process:
     """Start a module of Fluffle as a process, whose output is appended to this log."""
     with log.open("ab") as file:

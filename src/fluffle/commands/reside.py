@@ -14,6 +14,7 @@ from pydantic import ValidationError
 
 from fluffle.base.durable import make_folders
 from fluffle.base.key_file import private_key
+from fluffle.base.signals import stopping_at_once
 from fluffle.broker.errors import CertificateRefused, ProxyRefused
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.rabbitmq.connection import refused_backoff
@@ -107,6 +108,12 @@ def reside(
         ready.waits = port.waits
         gate = gated(port)
         metrics = WorkerMetrics(registry, 1)
+
+        def abandon() -> None:
+            on_stop()
+            gate.close()
+            os._exit(1)  # Python cannot end the thread that hangs
+
         service = ResidentService(
             gate,
             site.client,
@@ -117,12 +124,17 @@ def reside(
             secret=_secret(site),
             on_model=metrics.on_model,
             on_turn=metrics.on_turn,
+            abandon=abandon,
         )
 
         def activity() -> Activity:
             return _CONNECTING if port.waits() else Activity(True, service.activity)
 
-        with transfer_bar(port.progress), showing(records, activity):
+        with (
+            transfer_bar(port.progress),
+            showing(records, activity),
+            stopping_at_once(service.stop),
+        ):
             serve(service, gate.close, site.parent, on_stop)
 
 

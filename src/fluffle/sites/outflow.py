@@ -187,7 +187,10 @@ def _left(own: StudyOutflow, without_study: StudyOutflow) -> Iterator[str]:
     others = [f"{_KINDS[kind]}: {sent.count:,}" for kind, sent in without_study.sent.items()]
     if others:
         yield f"Messages whose lines name no study, such as refusals: {'; '.join(others)}."
-    yield "The organiser also learns the site's decisions, and when it is at work."
+    yield (
+        "The organiser also learns the site's decisions, and when it is at work. Without "
+        "[privacy], it also learns for how long this work has shown no progress."
+    )
 
 
 def _budget(own: StudyOutflow, outflow: Outflow, policy: SitePolicy) -> str:

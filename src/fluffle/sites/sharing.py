@@ -46,6 +46,8 @@ def what_leaves(policy: SitePolicy) -> Iterator[str]:
         yield f"  with noise of {allowed.noise:g} examples; no count below {allowed.min_count}"
     else:
         yield "statistics: none"
+    pauses = "" if policy.privacy else ", and for how long the work has shown no progress"
+    yield f"reports: that the site is at work, how far a transfer is{pauses}"
     if policy.hours is not None:
         yield f"hours: only {policy.hours.open}"
     for key, limit in policy.traffic.model_dump(exclude_none=True).items():

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from fluffle.worker.services.at_work import AGAIN_S, LONG_S, AtWork
+from fluffle.schemas.progress import Progress
+from fluffle.schemas.stillness import Stillness
+from fluffle.worker.services.at_work import AGAIN_S, LONG_S, AtWork, LongTraining
+from fluffle.worker.training.pulse import Stretch, begin
 
 
 def test_a_turn_without_its_model_is_told_only_during_a_transfer() -> None:
     now = [0.0]
     at_work = AtWork(lambda: now[0])
-    with at_work.on("7"), at_work.fetching("7"):
+    with at_work.on("7"):
+        begin(Stretch.DOWNLOAD)
         now[0] = LONG_S
-        assert at_work.news(transfers=False) == []
-        assert at_work.news(transfers=True) == ["7"]
+        assert at_work.news() == []
+        assert at_work.news(Progress("downloading", 1, 9, 9)) == [LongTraining("7", Stillness(0))]
 
 
 def test_only_trainings_that_take_long_are_told_and_not_again_at_once() -> None:
@@ -24,11 +28,11 @@ def test_only_trainings_that_take_long_are_told_and_not_again_at_once() -> None:
         # Then they are told once they have taken long, and again much later
         assert at_work.news() == []
         now = LONG_S
-        assert at_work.news() == ["7", "7"]
+        assert at_work.news() == [LongTraining("7", Stillness(0))] * 2
         now = AGAIN_S
         assert at_work.news() == []
         now = AGAIN_S + LONG_S
-        assert at_work.news() == ["7", "7"]
+        assert at_work.news() == [LongTraining("7", Stillness(int(AGAIN_S)))] * 2
     # And a worker that has nothing to tell says that it is there
     assert at_work.news() == []
     now += AGAIN_S

@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import resource
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -38,7 +39,8 @@ from fluffle.worker.site import audit
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import DAY_S, HOUR_S, Gate
 from fluffle.worker.site.policy import SitePolicy
-from fluffle.worker.site.reports import reporting
+from fluffle.worker.site.reports import Reports
+from fluffle.worker.training.pulse import Stretch, begin
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 STEPS = [{"kind": "clip", "norm": 1.0}, {"kind": "noise", "std": 2.0}]
@@ -131,9 +133,10 @@ def test_the_reports_of_one_training_have_one_line_in_the_log(
     for pause in ("LONG_S", "OFTEN_S"):
         monkeypatch.setattr(f"fluffle.worker.site.reports.{pause}", 0.001)
     site = Site(tmp_path)
-    with reporting(site.gate, RUN, "lab") as has_weights:
+    with Reports(site.gate, "lab", threading.Event(), lambda: None).during(RUN, 0):
+        begin(Stretch.DOWNLOAD)
         assert site.leader.receive(0.05) is None
-        has_weights.set()
+        begin(Stretch.TRAINING)
         events = [site.leader.receive(20.0).envelope.message() for _ in range(3)]
     assert {(event.kind, event.client) for event in events} == {("training", "lab")}
     assert [entry["what"] for entry in audit.read(site.path)] == ["begin", "event"]

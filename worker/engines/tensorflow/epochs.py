@@ -10,6 +10,7 @@ from fluffle.worker.aliases import Tensor
 from fluffle.worker.engines.tensorflow.execution import Execution
 from fluffle.worker.engines.tensorflow.gpu import HOST
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution
+from fluffle.worker.engines.tensorflow.step_counter import StepCounter
 
 AnyExecution = Execution | GpuExecution
 
@@ -31,6 +32,7 @@ class Epochs:
     """
 
     batch_size: int
+    counter: StepCounter
     #: Whether to leave out a shorter last batch.
     whole: bool = False
     #: A variable that ends the loop before the next batch as soon as it is true.
@@ -42,7 +44,7 @@ class Epochs:
         total = tf.size(indices)
         if self.whole:
             total -= total % batch_size
-        loss = execution.summed(indices, total, batch_size, self._unless_stopped)
+        loss = execution.summed(indices, total, batch_size, self._unless_stopped, self.counter.add)
         return loss / tf.cast(total, tf.float32)
 
     def shuffled(

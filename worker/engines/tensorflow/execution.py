@@ -59,15 +59,22 @@ class Execution:
         return tf.experimental.function_executor_type(self._loop)  # type: ignore[no-any-return]
 
     def summed(
-        self, indices: Any, total: Any, batch_size: int, goes_on: Callable[[Any], Any]
+        self,
+        indices: Any,
+        total: Any,
+        batch_size: int,
+        goes_on: Callable[[Any], Any],
+        count: Callable[[], None],
     ) -> Any:
         """Run a step for each batch of the first ``total`` indices. Returns the sum of the losses
         of these examples.
 
         goes_on: takes whether examples are left, and returns whether to run the next step.
+        count: counts a step.
         """
 
         def body(start: Any, loss: Any) -> tuple[Any, Any]:
+            count()
             end = tf.minimum(start + batch_size, total)
             step = tf.cast(self.step(indices[start:end]), tf.float32)
             return end, loss + step * tf.cast(end - start, tf.float32)

@@ -93,15 +93,21 @@ class GpuExecution:
         return nullcontext()
 
     def summed(
-        self, indices: Tensor, total: Tensor, batch_size: int, goes_on: Callable[[Tensor], Tensor]
+        self,
+        indices: Tensor,
+        total: Tensor,
+        batch_size: int,
+        goes_on: Callable[[Tensor], Tensor],
+        count: Callable[[], None],
     ) -> Tensor:
-        """As ``Execution.summed``."""
+        """As ``Execution.summed``, but a shorter last batch is not counted."""
         order = self._examples.placed(indices)
 
         def selected(start: Tensor) -> Nested:
             return self._examples.select(order[start : start + batch_size])
 
         def body(start: Tensor, batch: Nested, loss: Tensor) -> tuple[Tensor, Nested, Tensor]:
+            count()
             # The next batch does not depend on the step, so the host prepares it meanwhile.
             return start + batch_size, selected(start + batch_size), self._step.full(batch, loss)
 

@@ -33,6 +33,7 @@ from fluffle.worker.training.keras.building import BUILDING, floats
 from fluffle.worker.training.keras.optimizers import of_keras
 from fluffle.worker.training.keras.variables import has_own
 from fluffle.worker.training.model_trainer import batches_of
+from fluffle.worker.training.pulse import Steps, counting
 from fluffle.worker.training.seeds import Purpose
 
 _log = logging.getLogger(__name__)
@@ -80,8 +81,9 @@ class OwnStepTrainer(Trainer):
         self._model.reset_metrics()
         examples = self._examples(part)
         logs = dict[str, Any]()
-        for batch in batches_of(indices, self._whole):
-            logs = self._test_step(self._data(examples.take(examples.select(batch))[:2]))
+        with counting(Steps()) as steps:
+            for batch in steps.of(batches_of(indices, self._whole)):
+                logs = self._test_step(self._data(examples.take(examples.select(batch))[:2]))
         return floats(logs)
 
     def _train(self, whole: Tensors, job: Job, purpose: Purpose) -> TrainingResult:
@@ -96,11 +98,13 @@ class OwnStepTrainer(Trainer):
             variable.assign(value)
         examples = self._examples("dataset")
         logs = dict[str, Any]()
-        for number in range(self._epochs(job)):
-            order = order_of(indices, self._on_host(seeds[0]), number)
-            self._model.reset_metrics()
-            for batch in batches_of(order, self._whole, self.plan.training.batch_size):
-                logs = self._train_step(self._data(examples.take(examples.select(batch))))
+        with counting(Steps()) as steps:
+            for number in range(self._epochs(job)):
+                order = order_of(indices, self._on_host(seeds[0]), number)
+                self._model.reset_metrics()
+                batches = batches_of(order, self._whole, self.plan.training.batch_size)
+                for batch in steps.of(batches):
+                    logs = self._train_step(self._data(examples.take(examples.select(batch))))
         found = floats(logs)
         self._check_inputs("dataset", indices, found)
         return TrainingResult(self._named([v.value for v in self._weights]), len(indices), found)

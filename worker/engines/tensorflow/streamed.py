@@ -19,6 +19,7 @@ from fluffle.worker.data.batches import batched
 from fluffle.worker.engines.tensorflow.batches import size_of
 from fluffle.worker.engines.tensorflow.gpu import HOST
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuStep
+from fluffle.worker.engines.tensorflow.step_counter import StepCounter
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.task import StreamedTask
 from fluffle.worker.training.algorithms.base import Batch
@@ -49,17 +50,18 @@ class StreamingTrainer(Trainer):
         begin(weights, tf.constant(seeds))
         self._values.begin()
         epochs = self._epochs(job)
-        for number in range(epochs):
-            ((seed, _),) = seeds_of(f"{seeds[0]}:{number}", 1)
-            with tf.device(HOST):
-                stream = self.task.stream(client, int(seed) & 0x7FFFFFFF)
-                size = self.plan.training.batch_size
-                batches = iter(batched(stream, size, self._whole is not None))
-            if number == epochs - 1:
-                self._model.reset_metrics()
-            loss, count = (last if number == epochs - 1 else early)(batches)
-            if not count:
-                raise ValueError(f"client {client} has no examples")
+        with self._counter.shown():
+            for number in range(epochs):
+                ((seed, _),) = seeds_of(f"{seeds[0]}:{number}", 1)
+                with tf.device(HOST):
+                    stream = self.task.stream(client, int(seed) & 0x7FFFFFFF)
+                    size = self.plan.training.batch_size
+                    batches = iter(batched(stream, size, self._whole is not None))
+                if number == epochs - 1:
+                    self._model.reset_metrics()
+                loss, count = (last if number == epochs - 1 else early)(batches)
+                if not count:
+                    raise ValueError(f"client {client} has no examples")
         finish()
         values = self._named([v.value for v in self._weights])
         metrics = floats(self._results(loss))
@@ -90,7 +92,9 @@ class StreamingTrainer(Trainer):
                 spec = tf.type_spec_from_value(batches)
                 if spec not in loops:
                     adding = self._adding(step, batches.element_spec)
-                    loops[spec] = tf.function(partial(_epoch, adding), autograph=False)
+                    loops[spec] = tf.function(
+                        partial(_epoch, adding, self._counter), autograph=False
+                    )
                 return loops[spec](batches)
 
             return run
@@ -127,7 +131,7 @@ class StreamingTrainer(Trainer):
         )
 
 
-def _epoch(adding: _Adding, batches: Any) -> tuple[Tensor, Tensor]:
+def _epoch(adding: _Adding, counter: StepCounter, batches: Any) -> tuple[Tensor, Tensor]:
     """Train on all batches of an iterator. Returns the mean loss and the number of examples."""
 
     def body(_: Tensor, loss: Tensor, count: Tensor) -> tuple[Tensor, Tensor, Tensor]:
@@ -136,6 +140,7 @@ def _epoch(adding: _Adding, batches: Any) -> tuple[Tensor, Tensor]:
             more = batch.has_value()
 
         def train() -> tuple[Tensor, Tensor]:
+            counter.add()
             with tf.device(HOST):
                 examples = batch.get_value()
                 size = size_of(examples)

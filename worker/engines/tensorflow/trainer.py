@@ -34,6 +34,7 @@ from fluffle.worker.engines.tensorflow.internals import call_unchecked
 from fluffle.worker.engines.tensorflow.micro_batches import accumulated
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
 from fluffle.worker.engines.tensorflow.shared_graph import with_other_variables
+from fluffle.worker.engines.tensorflow.step_counter import StepCounter
 from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
 from fluffle.worker.engines.tensorflow.turn_values import ValuesOfTurn
 from fluffle.worker.tasks.keras.losses import compile_model
@@ -74,6 +75,7 @@ class Trainer(KerasTrainer):
         #: A TensorFlow variable that becomes true when the training should stop. None if the plan
         #: does not stop trainings.
         self._stopped = None if plan.stops_beyond is None else _flag()
+        self._counter = StepCounter()
         #: The compiled evaluations, by part of the examples.
         self._measuring: dict[str, tuple[Any, AnyExecution]] = {}
         #: With micro batches: what the loss that was traced last divides by.
@@ -166,7 +168,7 @@ class Trainer(KerasTrainer):
         seeds = self._seeds(job, purpose)
         function, execution = self._training
         counts = self._counts(len(indices), job)
-        with execution.loop():
+        with self._counter.shown(), execution.loop():
             inputs = [tf.constant(indices, tf.int32), self._on_host(seeds), tf.constant(counts)]
             # A usual call compares all inputs with the signature, which takes a sixth of a small
             # client's time. ``_checked`` has already compared the weights.
@@ -190,7 +192,7 @@ class Trainer(KerasTrainer):
         if part not in self._measuring:
             self._measuring[part] = self._evaluation(part)
         function, execution = self._measuring[part]
-        with execution.loop():
+        with self._counter.shown(), execution.loop():
             return floats(function(weights, tf.constant(indices)))
 
     def _predictor(self, weights: Any) -> Callable[[Nested], Predicted]:
@@ -287,9 +289,9 @@ class Trainer(KerasTrainer):
     @property
     def _set_outside(self) -> list[Any]:
         """The variables that have a meaning outside the compiled training."""
-        stopped = [] if self._stopped is None else [self._stopped]
+        of_loop = [self._counter.variable, *([] if self._stopped is None else [self._stopped])]
         of_model = [*self._weights, *self._generators]
-        return [*of_model, *self._local_optimizer.variables, *self._values.variables, *stopped]
+        return [*of_model, *self._local_optimizer.variables, *self._values.variables, *of_loop]
 
     @cached_property
     def _local_optimizer(self) -> LocalOptimizer:
@@ -349,7 +351,8 @@ class Trainer(KerasTrainer):
     def _train_graph(self, early: list[AnyExecution], last: AnyExecution) -> Callable[..., Any]:
         stages = self._stages
         optimizer = self._local_optimizer
-        loop = Epochs(self.plan.training.batch_size, self._whole is not None, self._stopped)
+        size = self.plan.training.batch_size
+        loop = Epochs(size, self._counter, self._whole is not None, self._stopped)
 
         def train(weights: list[Any], indices: Any, seeds: Any, counts: Any) -> Any:
             epochs = counts[0]
@@ -383,7 +386,7 @@ class Trainer(KerasTrainer):
                 x, y, _ = self._batch(examples, batch)  # weights are only for training
                 return self._loss(Batch(x, y), training=False)
 
-            loop = Epochs(self._whole or EVALUATION_BATCH, self._whole is not None)
+            loop = Epochs(self._whole or EVALUATION_BATCH, self._counter, self._whole is not None)
             execution = self._execution(step, examples, loop.batch_size)
 
             def evaluate(weights: list[Any], indices: Any) -> Any:
@@ -460,7 +463,7 @@ class Trainer(KerasTrainer):
         indices = indices[: len(indices) - len(indices) % (self._whole or 1)]
         seeds = job.streams(self.plan.seed).seeds("gradient", len(self._generators))
         function, execution = self._full_gradient
-        with execution.loop():
+        with self._counter.shown(), execution.loop():
             sums = function(self._checked(whole), tf.constant(indices), seeds)
         return [s.numpy() for s in sums]
 
@@ -491,7 +494,7 @@ class Trainer(KerasTrainer):
                 self._assign(weights, seeds)
                 for total in sums:
                     total.assign(tf.zeros_like(total))
-                Epochs(self.plan.training.batch_size).mean(execution, indices)
+                Epochs(self.plan.training.batch_size, self._counter).mean(execution, indices)
                 return [total / tf.cast(tf.size(indices), total.dtype) for total in sums]
 
             seeds = tf.TensorSpec([len(self._generators), 2], tf.int64)

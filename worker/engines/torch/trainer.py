@@ -46,6 +46,7 @@ from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
 from fluffle.worker.training.message_size import check_fits
 from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
+from fluffle.worker.training.pulse import Steps, counting
 from fluffle.worker.training.seeds import Purpose
 
 Stop = Callable[[], bool] | None
@@ -167,14 +168,15 @@ class TorchTrainer(ModelTrainer):
         meter = Meter(self.objective, self.objective.metrics.of_training)
         with seeded(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
             self._load(whole, training=True)
-            for still, chosen, is_last in self._epochs_of(indices, job, rng):
-                self.objective.batch_index = 0
-                epochs.append(chosen)
-                with self.weights.holding(still) if still else nullcontext():
-                    for parts in self._training_batches(batches, chosen):
-                        if stop is not None and stop():
-                            raise TrainingStopped
-                        self._step(parts, context, meter if is_last else None)
+            with counting(Steps()) as steps:
+                for still, chosen, is_last in self._epochs_of(indices, job, rng):
+                    self.objective.batch_index = 0
+                    epochs.append(chosen)
+                    with self.weights.holding(still) if still else nullcontext():
+                        for parts in steps.of(self._training_batches(batches, chosen)):
+                            if stop is not None and stop():
+                                raise TrainingStopped
+                            self._step(parts, context, meter if is_last else None)
             metrics = meter.values()
         self.weights.check_frozen()
         state = self._optimizer.kept(purpose)
@@ -321,8 +323,9 @@ class TorchTrainer(ModelTrainer):
             parameter.grad = torch.zeros_like(parameter)
         with seeded(int(rng.integers(2**63))), torch.enable_grad(), users_code(self.task):
             self._load(whole, training=True)
-            for parts in self._training_batches(batches, indices):
-                self._add_gradients(parts, sum(size for size, _ in parts) / len(indices))
+            with counting(Steps()) as steps:
+                for parts in steps.of(self._training_batches(batches, indices)):
+                    self._add_gradients(parts, sum(size for size, _ in parts) / len(indices))
         return arrays_of([parameter.grad for parameter in self._parameters])
 
     def _checked(self, whole: Tensors) -> Tensors:
@@ -357,8 +360,9 @@ class TorchTrainer(ModelTrainer):
         with seeded(self.plan.seed), torch.no_grad(), users_code(self.task):
             if weights is not self._evaluated:  # by client, one model is measured many times
                 self._load(weights, training=False)
-            for size, batch, loss in self._evaluating(probe, indices):
-                meter.add(size, batch, loss)
+            with counting(Steps()) as steps:
+                for size, batch, loss in steps.of(self._evaluating(probe, indices)):
+                    meter.add(size, batch, loss)
             return meter.values()
 
     def _evaluating(

@@ -33,6 +33,7 @@ from fluffle.worker.tasks.keras.losses import (
 )
 from fluffle.worker.tasks.task import Task, examples_of, positive_of
 from fluffle.worker.training.model_trainer import batches_of
+from fluffle.worker.training.pulse import Steps, counting
 
 
 class Predicted(NamedTuple):
@@ -70,17 +71,18 @@ def measure_over_all(
         {name: one for name, one in metrics.items() if name not in spare}, NUMPY, positive
     )
     examples = [mapped(np.asarray, half) for half in examples_of(task, part)]
-    for indices in batches:
-        x, y = (mapped(itemgetter(indices), half) for half in examples)
-        outputs, mask = predict(x)
-        outputs = mapped(_array, outputs)
-        batch = outputs, y, len(indices), partial(_predictions, model, loss, outputs, y, mask)
-        needed.add(*batch)
-        for name in [*spare]:
-            try:
-                spare[name].add(*batch)
-            except UserError:
-                del spare[name]
+    with counting(Steps()) as steps:
+        for indices in steps.of(batches):
+            x, y = (mapped(itemgetter(indices), half) for half in examples)
+            outputs, mask = predict(x)
+            outputs = mapped(_array, outputs)
+            batch = outputs, y, len(indices), partial(_predictions, model, loss, outputs, y, mask)
+            needed.add(*batch)
+            for name in [*spare]:
+                try:
+                    spare[name].add(*batch)
+                except UserError:
+                    del spare[name]
     return {name: tally.values()[name] for name, tally in spare.items()} | needed.values()
 
 

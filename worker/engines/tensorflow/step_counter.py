@@ -1,0 +1,34 @@
+"""Counts the steps of compiled loops, so that another thread sees them move."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+
+import tensorflow as tf
+
+from fluffle.worker.engines.tensorflow.gpu import HOST
+from fluffle.worker.training.pulse import counting, is_watched
+
+
+class StepCounter:
+    """A variable on the host, which runs the loops. It neither waits for a GPU nor copies to it."""
+
+    def __init__(self) -> None:
+        with tf.device(HOST):
+            self.variable = tf.Variable(0, dtype=tf.int64, trainable=False)
+
+    def add(self) -> None:
+        """Count a step, in the graph."""
+        with tf.device(HOST):
+            self.variable.assign_add(1, read_value=False)
+
+    def shown(self) -> AbstractContextManager[object]:
+        """Inside this context, the thread's pulse has the steps from now on."""
+        if not is_watched():
+            return nullcontext()
+        before = self._read()
+        return counting(lambda: self._read() - before)
+
+    def _read(self) -> int:
+        with tf.device(HOST):
+            return int(self.variable.numpy())

@@ -1,0 +1,48 @@
+"""A process that trains sends no messages, so its slot reads its steps from a file."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from fluffle.worker.training.pulse import beating
+
+#: The process looks at its steps at this interval, in seconds.
+_EVERY_S = 1.0
+
+
+@contextmanager
+def writing_steps(file: Path) -> Iterator[None]:
+    """Inside this context, the file exists, and another thread writes this thread's step to it."""
+    done = threading.Event()
+
+    def write() -> None:
+        written = 0
+        while not done.wait(_EVERY_S):
+            counter = pulse.counter
+            step = (counter() if counter else None) or 0
+            if step != written:
+                written = step
+                with suppress(OSError):
+                    file.write_text(str(step))
+
+    with suppress(OSError):  # a full disk must not fail the training
+        file.touch(0o600)
+    thread = threading.Thread(target=write, name="steps", daemon=True)
+    with beating() as pulse:
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
+
+
+def steps_in(file: Path) -> int | None:
+    """Returns the training's step, or None if no process has begun the training yet."""
+    try:
+        return int(file.read_text() or 0)
+    except OSError:
+        return None
