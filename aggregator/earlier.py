@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.schemas import ClientUpdate, Event, Message
 from fluffle.schemas.headers import CHECKS_TASK
+from fluffle.schemas.progress import Progress
+from fluffle.schemas.stillness import Stillness
 
 _log = logging.getLogger(__name__)
 
@@ -16,6 +18,11 @@ def join_by_update(presence: Presence, site: str, message: Message) -> None:
     """A site of 0.4.0 tells only the run's first leader that it has joined."""
     if site not in presence.last_heard and isinstance(message, ClientUpdate):
         presence.hear(Event(run=message.run, kind="joined", worker=site))
+
+
+def stillness_of_transfer(headers: Mapping[str, int | str]) -> Stillness | None:
+    """A report of 0.5.0 has no ``Stillness``. Its only sign of progress is a transfer."""
+    return Stillness(0) if Progress.of(headers) else None
 
 
 def warn_if_unchecked(event: Event, headers: Mapping[str, int | str]) -> None:

@@ -15,7 +15,6 @@ counts it, but the queue gets no copy.
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -45,9 +44,8 @@ from fluffle.aggregator.coordinator.effects import (
     Unmask,
 )
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
-from fluffle.aggregator.coordinator.timers import QUIET_S
 from fluffle.aggregator.disk_space import space_for_updates
-from fluffle.aggregator.earlier import join_by_update, warn_if_unchecked
+from fluffle.aggregator.earlier import join_by_update, stillness_of_transfer, warn_if_unchecked
 from fluffle.aggregator.intake import Intake, Unusable
 from fluffle.aggregator.ledger.facts.sums import Traffic
 from fluffle.aggregator.ledger.facts.verdicts import newest_verdicts
@@ -90,8 +88,8 @@ from fluffle.schemas.headers import (
     TRAINED_ON,
 )
 from fluffle.schemas.messages import FromWorker
-from fluffle.schemas.run_status import SITE_REPORTED_S
 from fluffle.schemas.site_metrics import is_mean, yardstick_of
+from fluffle.schemas.stillness import Stillness
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.verdicts import answered_header, loss_text, verdict_headers
 
@@ -102,8 +100,6 @@ _SAID_EVERY_S = 600.0
 #: If the helper has not answered after this time in seconds, repeat the request. The helper answers
 #: a repeated request in the same way.
 _ASK_AGAIN_S = 20.0
-#: A worker reports a long training every minute. The training is taken to go on for this time.
-_REPORTED_S = 90.0
 
 
 class Leader:
@@ -145,7 +141,7 @@ class Leader:
             Progress(coordinator, run.now),
             *([self._traces] if self._traces else []),
             status.troubles,
-            status.missing_sites,
+            status.waits,
             status,
             *observers,
         )
@@ -214,8 +210,7 @@ class Leader:
         """While the aggregator cannot hear the sites, their silence is no dropout. A round that
         went on without them would reject their trainings.
         """
-        for site in self._experiment.residents:
-            self.coordinator.on_work(site, self._clock() + SITE_REPORTED_S)
+        self.coordinator.attendance.cannot_hear(self._clock())
 
     def _await_masks(self, asked: UnmaskRequest, timeout_s: float) -> bool:
         """Receive only the helper's answer, and no updates, because a closed buffer must not
@@ -356,7 +351,7 @@ class Leader:
             if device and device != self.presence.trained_on.get(event.worker):
                 record_device(self._ledger.folder, device)
             self.presence.hear(event, device, transfer.Progress.of(envelope.headers))
-            self._hear_of_work(event, envelope.user_id)
+            self._execute(self._hear_of_work(event, envelope), None)
             self._hear_of_loss(event.worker, envelope)
             if self._task and event.worker in self._experiment.residents:
                 warn_if_unchecked(event, envelope.headers)
@@ -369,26 +364,33 @@ class Leader:
             said = f"{site} reports that {loss_text(self._resumed_from, lost)}"
             _log.warning(said, extra={"kind": "lost versions", "every_s": _SAID_EVERY_S})
 
-    def _hear_of_work(self, event: Event, sender: str | None) -> None:
+    def _hear_of_work(self, event: Event, envelope: Envelope) -> list[Effect]:
         client = event.client if event.kind == "training" else event.worker
-        if client is None:
-            return
+        if client is None or not self._is_trusted(event, client, envelope.user_id):
+            return []
+        coordinator = self.coordinator
+        now = self._clock()
+        match event.kind:
+            case "training":
+                headers = envelope.headers
+                stillness = Stillness.of(headers) or stillness_of_transfer(headers)
+                return coordinator.on_report(client, now, stillness)
+            case "joined":
+                return coordinator.on_joined(client, now)
+            case "left":
+                return coordinator.on_left(client, now)
+            case "unable":  # a site with a privacy budget reports no failure
+                return coordinator.on_unable(client, event.reason or "", now)
+
+    def _is_trusted(self, event: Event, client: str, sender: str | None) -> bool:
+        """Returns whether an event about this client may decide about waiting."""
         experiment = self._experiment
-        if client not in experiment.residents:
-            # A simulated device that drops out does not take its report back.
-            is_reliable = experiment.devices is None or experiment.participation.mode == "cohort"
-            is_at_work = event.kind == "training" and client.isdecimal() and is_reliable
-            if is_at_work and self._senders.may_speak_for(None, sender):
-                self.coordinator.on_work(client, self._clock() + _REPORTED_S)
-            return
-        if not self._senders.may_speak_for(client, sender):
-            return
-        seconds = {"training": SITE_REPORTED_S, "joined": QUIET_S}.get(event.kind, -math.inf)
-        self.coordinator.on_work(client, self._clock() + seconds)
-        if event.kind == "joined":
-            self.coordinator.on_joined(client)
-        if event.kind == "unable":  # a site with a privacy budget reports no failure
-            self._execute(self.coordinator.on_refusal(client, event.reason or ""), None)
+        if client in experiment.residents:
+            return self._senders.may_speak_for(client, sender)
+        # A simulated device that drops out does not take its report back.
+        is_reliable = experiment.devices is None or experiment.participation.mode == "cohort"
+        is_at_work = event.kind == "training" and client.isdecimal() and is_reliable
+        return is_at_work and self._senders.may_speak_for(None, sender)
 
     def _seen_in(self, message: FromWorker) -> Literal["ledger", "buffer"] | None:
         if not isinstance(message, ClientUpdate):
@@ -593,7 +595,8 @@ class Leader:
             self._intake.fit(envelope)
             hold_s = self._experiment.aggregation.hold_s
             self.coordinator.hold_for(self._intake.patience(hold_s))
-        if self.coordinator.phase == "running" and (awaited := self.coordinator.awaited_sites):
+        awaited = self.coordinator.roster.among("undecided")
+        if self.coordinator.phase == "running" and awaited:
             _log.info(
                 f"the first round waits for {', '.join(awaited)} to join. A run with "
                 "aggregation.deadline_s begins without missing sites"

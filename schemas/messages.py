@@ -313,8 +313,8 @@ class Evaluation(Message):
 
 
 class Event(Message):
-    """A message that informs people, and may be lost. The only decision that uses events is to let
-    a round wait longer for a client that is still training.
+    """A message that informs people, and may be lost. Events decide only for whom a version
+    waits, and tell of a site's withdrawal.
     """
 
     type: ClassVar[str] = "event"

@@ -118,7 +118,7 @@ class RunStatus(_Part):
     #: The real seconds since the last answer of a client, and the longest of the recent pauses.
     pause_s: Seconds = 0.0
     longest_pause_s: Seconds = 0.0
-    #: After a long wait: a sentence about the sites that the next version lacks.
+    #: For whom the next version waits, or without which sites the run goes on.
     missing_sites: _Text = ""
     #: The share of the recent time that the leader has spent on each stage of its work.
     busy: dict[_Text, float] = Field(default_factory=dict, max_length=MAX_NAMED)

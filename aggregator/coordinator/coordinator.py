@@ -8,18 +8,12 @@ The phases of a run, and the events that change the phase::
 
     start without weights ──> INITIALISING ──weights arrive──> RUNNING
     start with weights    ──> RUNNING      (publish the current version, issue turns)
-    RUNNING ──trigger, or deadline with min_updates──> RUNNING, next version
-    RUNNING ──the same with masked updates──> RUNNING with a closed buffer (requests the masks)
-    RUNNING ──deadline without min_updates──> RUNNING (on_deadline = extend or step: wait longer,
-                                              and publish again) or FINISHING (on_deadline = abort)
-    RUNNING ──deadline without deadline_s, while a client is at work──> RUNNING (waits)
-    RUNNING ──trigger, while a large client is far behind (``pacing``)──> RUNNING (waits)
-    RUNNING ──the strategy's ``due_at``, instead of trigger and deadline──> RUNNING, next version
+    RUNNING ──``decide`` says close, the strategy's ``due_at``, or the end of a sampled cohort──>
+              RUNNING, next version; with masked updates, first a closed buffer (requests the masks)
     closed buffer ──the helper's sum──> RUNNING, next version;  ──a refusal──> FINISHING (failed)
-    RUNNING ──all turns of a sampled cohort have ended──> RUNNING, next version
-    RUNNING ──only clients that have failed are missing──> RUNNING, next version (with min_updates)
-                                                           or RUNNING (these clients try again)
-                                                           or FINISHING (they have failed too often)
+    RUNNING ──``decide`` says wait──> RUNNING (at each missed deadline, clients are asked again)
+                                      or FINISHING (the missing clients have failed too often)
+    RUNNING ──``decide`` says abort──> FINISHING
     RUNNING ──limit reached (versions, accuracy, patience, minutes)──> FINISHING
     FINISHING ──every FINAL_AGAIN_S──> FINISHING (publish the last version again)
     FINISHING ──last version evaluated on test examples and at the sites that share metrics,
@@ -65,7 +59,7 @@ the first client of a run can be rejected after it was held (``RejectBuffer``).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -81,7 +75,9 @@ from fluffle.aggregator.coordinator.admission import (
     first_reason,
 )
 from fluffle.aggregator.coordinator.attempts import Attempts
+from fluffle.aggregator.coordinator.attendance import Attendance
 from fluffle.aggregator.coordinator.buffer import Buffer
+from fluffle.aggregator.coordinator.decision import Abort, Close, Rules, Situation, Wait, decide
 from fluffle.aggregator.coordinator.effects import (
     Assign,
     CallAt,
@@ -106,6 +102,7 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.coordinator.failures import MIN_TRIES, Failures
 from fluffle.aggregator.coordinator.orders import ordered_turns
 from fluffle.aggregator.coordinator.pacing import Pacing
+from fluffle.aggregator.coordinator.pauses import Pauses
 from fluffle.aggregator.coordinator.reasons import (
     ADVICE,
     OF_THE_MODEL,
@@ -113,16 +110,17 @@ from fluffle.aggregator.coordinator.reasons import (
     OF_THEIR_TIME,
     REASONS,
 )
+from fluffle.aggregator.coordinator.roster import WITH_TURN, is_site
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.site_means import SiteMeans
 from fluffle.aggregator.coordinator.stopping import Stopping
-from fluffle.aggregator.coordinator.timers import QUIET_S, Timers
-from fluffle.aggregator.coordinator.turns import Turns
+from fluffle.aggregator.coordinator.timers import Timers
+from fluffle.aggregator.coordinator.turns import Outlook, Turns
 from fluffle.aggregator.selections.base import Selection
 from fluffle.aggregator.strategies.base import Strategy, asks_of, broadcast_of, listener_of
 from fluffle.aggregator.strategies.earlier import needs_new_workers
 from fluffle.aggregator.strategies.extras import is_built_in, takes_any_extras, uses_time
-from fluffle.aggregator.triggers.base import Trigger
+from fluffle.aggregator.triggers.base import Held, Trigger
 from fluffle.aggregator.triggers.registry import make_trigger
 from fluffle.base.saved import saved
 from fluffle.plugins.registry import guarded
@@ -140,9 +138,9 @@ from fluffle.schemas import (
     UnmaskRequest,
 )
 from fluffle.schemas.codec import one_line
-from fluffle.schemas.consistency.decisions import UPDATES
 from fluffle.schemas.messages import FromWorker
 from fluffle.schemas.site_metrics import EVALUATOR, is_mean, site_of, yardstick_of
+from fluffle.schemas.stillness import Stillness
 from fluffle.schemas.studies import REJECTED, WITHDRAWN
 from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tensors import copied
@@ -211,9 +209,12 @@ class Coordinator:
             checkpoint.sampling_key,
             names_site_states=self._plan.keeps_with_server,
         )
-        for site in set(checkpoint.failed_sites) & set(experiment.residents):
-            self.turns.leave_site_out(site, until_it_answers=True)
+        self.roster = self.turns.roster
+        self._unable_sites = [s for s in experiment.residents if s in checkpoint.failed_sites]
         self._strategy = strategy
+        self._rules = Rules.of(experiment, self._strategy_decides)
+        #: What the next version waits for. None if the run makes no version now.
+        self.wait: Wait | None = None
         self.admission = UpdateAdmission(
             experiment,
             run,
@@ -236,8 +237,9 @@ class Coordinator:
         #: Why the buffer that waits for its masks was closed. A restart forgets the reason.
         self._closed_by = "deadline"
         self._attempts = Attempts(checkpoint.attempt)
-        known = chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)
+        known = [*chain(checkpoint.firsts, *checkpoint.recent, checkpoint.buffered)]
         self.pacing = Pacing(experiment, known)
+        self.attendance = Attendance(experiment, self.roster, Pauses(known))
         self._ending = ("", "")
 
     # ---- calls that drive the coordinator
@@ -249,19 +251,23 @@ class Coordinator:
         the weights.
         """
         self._timers.start(now)
+        answered = [site for site in self.experiment.residents if self._has_answered(site)]
+        self.attendance.start(self.version, answered, now, self.elapsed_s(now))
+        for site in self._unable_sites:
+            self.roster.move(site, "give up")
         if self.phase == "running" and self.version >= self.experiment.experiment.versions:
             effects = list(self._end(f"{self.version} versions made", now))
         elif self.phase == "running" and self.buffer.awaits_masks:
             effects = [self._publish(), self._ask_helper()]
             self._timers.restart_deadline(now)
         elif self.phase == "running":
-            effects = [self._publish(), *self._issue(now)]
             self._timers.restart_deadline(now)
+            effects = [self._publish()]
         elif initial is not None:
             effects = list(self._make_first_version(initial, [], now))
         else:
             effects = list(self._ask_for_weights(now))
-        return [*effects, self._call()]
+        return self._and_go_on(effects, now)
 
     def on_update(
         self, update: FromWorker, seen_in: Literal["ledger", "buffer"] | None, now: float
@@ -273,43 +279,45 @@ class Coordinator:
         """
         if isinstance(update, ClientUpdate):
             self.turns.patience.answered(update.update_id, now)
+        effects: Iterable[Effect]
         if isinstance(update, Evaluation):
             effects = self._on_evaluation(update, now)
         elif isinstance(update, ClientFailed):
             effects = self._on_failed(update, now)
         elif seen_in == "ledger":
-            effects = chain([Duplicate(update.update_id)], self._closed(update.update_id, now))
+            self.turns.close(update.update_id)
+            effects = [Duplicate(update.update_id)]
         elif seen_in == "buffer":
             effects = chain([Hold(update.update_id)], self._save_if_enough())
         elif self.phase == "initialising":
             effects = self._on_initial(update, now)
         else:
             effects = self._on_client_update(update, now)
-        return [*effects, self._call()]
+        return self._and_go_on(effects, now)
 
     def on_work(self, client: str, until: float) -> None:
-        """Note that a client is at work until this time. -inf: it has left."""
-        if client not in self.experiment.residents:
-            self.turns.still_training(client, until)
-        elif until == -math.inf:
-            self.turns.site_stops(client)
-        elif self.admission.residents.get(client) != self.version:  # else the report is outdated
-            self.turns.site_trains(client, self.version, until)
+        """Note that a client's work is known to end at this time, as under the virtual clock."""
+        self.attendance.works(client, self.version, until, limit=until)
 
-    def on_joined(self, site: str) -> None:
-        """Note that a site has accepted the run, so that rounds wait for it."""
-        if self.experiment.has_site_rounds:
-            self.turns.site_is_back(site)
+    def on_report(self, client: str, now: float, stillness: Stillness | None) -> list[Effect]:
+        """Handle a client's report that it is at work. stillness: None if it does not tell."""
+        self.attendance.reports(client, self.version, now, stillness)
+        return self._and_go_on([], now)
 
-    def on_refusal(self, site: str, reason: str) -> list[Effect]:
-        """Handle a site's reason for not training. A site that has withdrawn is forgotten."""
-        if reason.startswith((REJECTED, WITHDRAWN)):
-            self.turns.not_joined.discard(site)
-            self._site_means.forget(site, self.version)  # or the first means would wait for it
-        if not reason.startswith(WITHDRAWN) or site not in self.admission.residents:
-            return []
-        self.buffer.forget(site)
-        return [RecordDeparture(site)]
+    def on_joined(self, site: str, now: float) -> list[Effect]:
+        """Handle a site that has accepted the run, or has started again."""
+        self.attendance.joins(site, self.version, now, self._has_answered(site))
+        return self._and_go_on([], now)
+
+    def on_left(self, site: str, now: float) -> list[Effect]:
+        """Handle a site that stops."""
+        self.roster.move(site, "leave")
+        return self._and_go_on([], now)
+
+    def on_unable(self, site: str, reason: str, now: float) -> list[Effect]:
+        """Handle a site that says why it does not train."""
+        self.roster.move(site, "give up")
+        return self._and_go_on(self._on_refusal(site, reason), now)
 
     def on_masks(self, masks: Masks, now: float) -> list[Effect]:
         """Handle the helper's answer to ``Unmask``."""
@@ -321,8 +329,7 @@ class Coordinator:
             full = self.buffer.size >= self.experiment.quorum
             self.buffer.unmask(np.asarray(masks.tensors["masks/words"], np.uint32))
             effects += self._step("quorum" if full else self._closed_by, now)
-            effects += self._issue(now)
-        return [*effects, self._call()]
+        return self._and_go_on(effects, now)
 
     def on_timer(self, now: float) -> list[Effect]:
         """Carry out all actions that are due at the time ``now``, such as closing the buffer at its
@@ -331,20 +338,14 @@ class Coordinator:
         effects: list[Effect] = []
         if self.phase == "finishing" and now >= self._timers.deadline:
             effects += self._wait_on(now)
-        dropped = [*self._drop_out(now)] if self.phase in ("initialising", "running") else []
-        effects += dropped
-        if self.phase == "running":
-            if now >= self._timers.ends_at():
-                minutes = self.experiment.experiment.max_minutes
-                effects += self._end(f"the time limit of {minutes:g} minutes was reached", now)
-            elif now >= self._due_at():
-                effects += self._close("strategy", now)
-            elif now >= self._timers.deadline:
-                effects += self._on_deadline(now)
-        # Handle dropouts after the deadline, so that replacements of dropouts train for the next
-        # version.
-        if dropped or self.turns.somebody_comes(now):
-            effects += self._issue(now)
+        if self.phase in ("initialising", "running"):
+            effects += self._drop_out(now)
+        if self.phase == "running" and now >= self._timers.ends_at():
+            minutes = self.experiment.experiment.max_minutes
+            effects += self._end(f"the time limit of {minutes:g} minutes was reached", now)
+        elif now >= self._due_at():
+            effects += self._close("strategy", now)
+        effects += self._advance(now)
         if self.phase == "running" and now >= self._timers.save_at():
             effects += self._save_buffer()
         return [*effects, self._call()]
@@ -374,11 +375,6 @@ class Coordinator:
     def plan(self) -> Plan:
         """The plan that workers receive."""
         return self._plan
-
-    @property
-    def awaited_sites(self) -> list[str]:
-        """The sites that have not joined yet, if the present round waits for them."""
-        return sorted(self.turns.not_joined) if self.version == 0 else []
 
     def plugins(self) -> tuple[Strategy, Trigger, Selection]:
         """Returns the objects of the run that a user may have written."""
@@ -420,7 +416,6 @@ class Coordinator:
         yield MakeVersion(0, self.buffer.state, "initial", folds, self.turns.resume_from)
         yield self._publish()
         self._timers.restart_deadline(now)
-        yield from self._issue(now)
 
     # ---- updates
 
@@ -430,16 +425,13 @@ class Coordinator:
         if isinstance(verdict, str):
             detail = self.admission.misfit(update, self.buffer) if verdict == "wrong_shape" else ""
             yield Reject(update.update_id, verdict, detail)
+            if verdict in OF_THE_TRAINING or verdict in OF_THEIR_TIME:
+                self._note_training(update, is_usable=verdict in OF_THEIR_TIME, now=now)
             if verdict in OF_THE_TRAINING:
                 why = f"{verdict}, {detail or REASONS[verdict]}{ADVICE.get(verdict, '')}"
                 yield from self._turn_failed(update, why, now)
-                return
-            if verdict in OF_THEIR_TIME:
-                self.turns.site_is_back(update.client)
-                self.turns.site_stops(update.client)
-                if self.experiment.has_site_rounds:  # the site now begins the present round
-                    self.on_work(update.client, now + QUIET_S)
-            yield from self._closed(update.update_id, now)
+            else:
+                self.turns.close(update.update_id)
             return
         update = verdict.update
         record = verdict.record
@@ -449,27 +441,30 @@ class Coordinator:
         if self.version == 0 and is_built_in(self.experiment):
             yield from self._reject_first_outlier(update)
         yield Hold(update.update_id)
-        self.turns.contributed(update)
+        self.turns.contributed(update, self.version)
         self.pacing.note_examples(update.client, update.examples)
-        if not update.client.isdecimal():
-            # The site's next training is under way before the site reports it.
-            self.turns.site_stops(update.client)
-            self.turns.site_trains(update.client, self.version, now + QUIET_S)
-        elif self.experiment.participation.once_per_version and not record.staleness:
-            self.turns.waiting.add(update.client)
         self.turns.admit_again(self._failures.succeeded(update.worker))
         self.buffer.add(update, record)
+        self._note_training(update, is_usable=True, now=now)
         self._timers.hold(now)
-        if self.experiment.awaits_trainings:
-            self._timers.await_trainings(now)
         if now >= self._due_at():
             yield from self._close("strategy", now)
-        elif self._is_due() and not self._awaits_large_clients(now):
-            usual = self.experiment.aggregation.trigger == UPDATES
-            yield from self._close("quorum" if usual else "trigger", now)
-        else:
-            yield from self._save_if_enough()
-            yield from self._issue(now)
+
+    def _note_training(self, update: ClientUpdate, is_usable: bool, now: float) -> None:
+        """Note that a training has ended with an update, whether or not this update counts."""
+        client = update.client
+        self.attendance.pauses.answered(client, update.train_s, now)
+        self._timers.await_trainings(now)
+        if is_site(client):
+            is_newest = is_usable and update.base_version == self.version
+            self.attendance.is_back(
+                client, self.version, now, is_newest or self._has_answered(client)
+            )
+
+    def _has_answered(self, site: str) -> bool:
+        """Returns whether no further update of this site can count in the next version."""
+        has_its_sum = self._secure and site in self.buffer.held.clients
+        return has_its_sum or self.admission.residents.get(site) == self.version
 
     def _reject_first_outlier(self, update: ClientUpdate) -> Iterator[Effect]:
         client = self.admission.exposed_by(update, self.buffer)
@@ -479,9 +474,9 @@ class Coordinator:
         yield RejectBuffer(client, "too_long")
         self.buffer.discard()
         self.turns.take_back(client)
-        self.turns.resting = False
         if self.admission.residents.pop(client, None) is not None:
-            self.turns.leave_site_out(client, until_it_answers=False)
+            self.roster.move(client, "release")
+            self.roster.move(client, "fail")
 
     def _on_failed(self, failure: ClientFailed, now: float) -> Iterator[Effect]:
         # Client 0 has the turn that makes version 0, even in a run without pooled clients.
@@ -490,14 +485,27 @@ class Coordinator:
         if reason is not None:
             yield Reject(failure.update_id, reason)
             return
-        yield from self.on_refusal(failure.client, failure.reason)
+        if is_site(failure.client):
+            yield from self._on_refusal(failure.client, failure.reason)
+        else:
+            self._timers.await_trainings(now)
+        self.attendance.pauses.forget(failure.client)
         yield RecordFailure(failure, self._is_asked(failure))
-        if not failure.client.isdecimal() and failure.base_version == self.version:
+        if is_site(failure.client) and failure.base_version == self.version:
             self._attempts.has_site_failed = True
         yield from self._turn_failed(failure, failure.reason, now)
 
+    def _on_refusal(self, site: str, reason: str) -> Iterator[Effect]:
+        """Handle a site's reason for not training. A site that has withdrawn is forgotten."""
+        if reason.startswith((REJECTED, WITHDRAWN)):
+            self.roster.move(site, "decline")
+            self._site_means.forget(site, self.version)  # or the first means would wait for it
+        if reason.startswith(WITHDRAWN) and site in self.admission.residents:
+            self.buffer.forget(site)
+            yield RecordDeparture(site)
+
     def _is_asked(self, failure: ClientFailed) -> bool:
-        if failure.client.isdecimal():
+        if not is_site(failure.client):
             return failure.update_id in self.turns.open
         newest = (failure.base_version, failure.turn - 1)
         return newest == (self.version, self._attempts.number)
@@ -506,15 +514,15 @@ class Coordinator:
         self, answer: ClientFailed | ClientUpdate, why: str, now: float
     ) -> Iterator[Effect]:
         """Continue without the client whose answer cannot be used."""
-        if not answer.client.isdecimal():
+        if is_site(answer.client):
             yield from self._site_failed(answer, now)
             return
         if not self.turns.fail(answer.update_id):
             return
         self._failures.add(answer, why, self.turns.next)
         if self.phase == "running":
-            yield from self._issue(now)
-        elif self._failures.in_a_row >= MIN_TRIES:
+            return
+        if self._failures.in_a_row >= MIN_TRIES:
             yield from self._give_up(now)
         else:
             yield from self._ask_for_weights(now)
@@ -523,41 +531,15 @@ class Coordinator:
         """Do not wait for this site. One site's failure never ends a run, because people can
         repair the site.
         """
-        self.turns.site_stops(answer.client)
-        if isinstance(answer, ClientUpdate):
-            self.turns.not_joined.discard(answer.client)
+        site = answer.client
         if self.phase == "running" and (why := self.admission.stalemate()):
             yield from self._finish("failed", why, now)
-            return
-        has_counted = answer.client in self.admission.residents
-        may_be_gone = isinstance(answer, ClientFailed) and (
-            not has_counted or answer.reason.startswith(WITHDRAWN)
-        )
-        if may_be_gone or answer.base_version == self.version:
-            self.turns.leave_site_out(answer.client, until_it_answers=may_be_gone)
-            yield from self._issue(now)
-
-    def _go_on_without_failed(self, now: float) -> Iterator[Effect]:
-        """Decide what happens if only failing clients could fill the buffer."""
-        aggregation = self.experiment.aggregation
-        hopeless = self._failures.all_seem_to_fail(self.turns.open_numbers())
-        if not (hopeless or self.turns.only_failed_are_missing()) or self._due_at() < math.inf:
-            return
-        by_deadline = aggregation.trigger == "deadline"
-        if self.awaited_sites or (by_deadline and self.buffer.size >= self._min_updates):
-            return
-        enough = self.buffer.size >= self.experiment.min_updates_without_failed
-        may_close = not (
-            by_deadline or self._strategy_decides or aggregation.on_deadline == "abort"
-        )
-        if enough and may_close:
-            self._failures.end_row()
-            yield from self._close("failures", now)
-        elif self._failures.tried_enough:
-            yield from self._give_up(now)
-        elif self.turns.left_out:
-            self.turns.admit_again(self.turns.left_out)
-            yield from self._issue(now)
+        elif isinstance(answer, ClientFailed) and site not in self.admission.residents:
+            self.roster.move(site, "give up")  # its service usually ends after such a failure
+        elif answer.base_version == self.version:
+            self.roster.move(site, "fail")
+        elif self.roster[site].state in WITH_TURN:  # it now begins the newest version
+            self.attendance.is_back(site, self.version, now)
 
     def _give_up(self, now: float) -> Iterator[Effect]:
         why = self._failures.explain(self.experiment, self.buffer.size)
@@ -614,6 +596,95 @@ class Coordinator:
 
     # ---- versions
 
+    def _and_go_on(self, effects: Iterable[Effect], now: float) -> list[Effect]:
+        """Returns an event's own effects, all that follows from them, and the next timer."""
+        return [*effects, *self._advance(now), self._call()]
+
+    def _advance(self, now: float) -> Iterator[Effect]:
+        """Make versions and issue turns, until the run must wait."""
+        self.wait = None
+        while self.wait is None and self.phase == "running" and not self.buffer.awaits_masks:
+            # Decide before turns are issued, so that new turns can train for the next version.
+            hope: Outlook = "answers" if self.experiment.task.clients else "complete"
+            decision = self._decide(hope, now)
+            if isinstance(decision, Wait) and decision.until > now:
+                self.turns.resting = decision.reason in ("behind", "second")
+                yield from self._save_if_enough()
+                yield from self._issue(now)
+                if self.experiment.samples_secretly and self.turns.settled(self.version):
+                    yield from self._end_sampled_cohort(now)
+                    continue
+                if (outlook := self._outlook()) != hope:
+                    decision = self._decide(outlook, now)
+            yield from self._follow(decision, now)
+
+    def _decide(self, pool: Outlook, now: float) -> Close | Abort | Wait:
+        held = self.buffer.held
+        situation = Situation(
+            version=self.version,
+            updates=held.updates,
+            answered=held.clients,
+            is_full=self._is_full(held),
+            deadline=self._timers.deadline,
+            roster=self.roster,
+            pool=pool,
+            pacing=self.pacing,
+        )
+        return decide(self._rules, situation, now)
+
+    def _is_full(self, held: Held) -> bool:
+        if self._strategy_decides or self.experiment.samples_secretly:
+            return False  # a secretly sampled version waits for its whole cohort
+        enough = held.updates >= self._min_updates
+        return enough and guarded("trigger", self._trigger, lambda: bool(self._trigger.due(held)))
+
+    def _outlook(self) -> Outlook:
+        is_hopeless = self._failures.all_seem_to_fail(self.turns.open_numbers())
+        if is_hopeless and not self.experiment.samples_secretly:
+            return "hopeless"
+        return self.turns.outlook(self._timers.deadline)
+
+    def _follow(self, decision: Close | Abort | Wait, now: float) -> Iterator[Effect]:
+        """Carry out a decision. Sets ``wait`` if nothing more can be done now."""
+        if isinstance(decision, Close):
+            if decision.closed_by == "failures":
+                self._failures.end_row()
+            yield from self._close(decision.closed_by, now)
+        elif isinstance(decision, Abort):
+            arrived = f"only {self.buffer.size} of {self.experiment.quorum} updates had arrived"
+            yield from self._finish("aborted", f"{arrived} at the deadline", now)
+        elif decision.until <= now:
+            yield from self._ask_again(now)
+        elif self._needs_failed(decision) and self._failures.tried_enough:
+            yield from self._give_up(now)
+        elif self._needs_failed(decision) and self.turns.failed():
+            self.turns.admit_again(self.turns.failed())
+        elif self._all_wait_forever():
+            orders = hasattr(self._strategy, "for_client")
+            cause = "the strategy's for_client" if orders else "participation.once_per_version"
+            why = f"{cause} lets every client wait, and no version is due"
+            yield from self._finish("failed", why, now)
+        else:
+            self.wait = decision
+            self._timers.decide_at = decision.until
+            self.pacing.has_waited |= decision.reason == "behind"
+
+    def _needs_failed(self, wait: Wait) -> bool:
+        return wait.reason == "failed" and self._due_at() == math.inf
+
+    def _all_wait_forever(self) -> bool:
+        if not self.turns.all_are_paused():
+            return False
+        return self._due_at() == math.inf and self.buffer.size < self._rules.least
+
+    def _ask_again(self, now: float) -> Iterator[Effect]:
+        """Begin another deadline, because the last one has passed without a version."""
+        self._timers.restart_deadline(now)
+        if not self.turns.open:  # the clients for which the version waits may never come
+            self.turns.admit_again(self.turns.failed())
+        if self._attempts.miss_deadline(is_buffer_empty=self.buffer.size == 0):
+            yield self._publish()
+
     def _close(self, closed_by: str, now: float) -> Iterator[Effect]:
         """Close the buffer. Make the next version, or first request the masks of the buffer's
         updates.
@@ -625,7 +696,6 @@ class Coordinator:
             yield self._ask_helper()
         else:
             yield from self._step(closed_by, now)
-            yield from self._issue(now)
 
     def _ask_helper(self) -> Unmask:
         members = self.buffer.members()
@@ -644,6 +714,7 @@ class Coordinator:
         self._attempts = Attempts()
         self._timers.release()
         self.turns.start_version()
+        self.attendance.start_version(now)
         self._failures.start_version()
         state = self.buffer.state
         turn = self.turns.resume_from
@@ -670,29 +741,6 @@ class Coordinator:
             return math.inf
         return self._timers.time_of(due_at(self.buffer.state))
 
-    @property
-    def _deadline_steps(self) -> bool:
-        """Whether the deadline would make a version of the present buffer."""
-        steps = self.experiment.aggregation.on_deadline == "step" and not self._strategy_decides
-        return steps and self.buffer.size >= self._min_updates and not self.awaited_sites
-
-    def _is_due(self) -> bool:
-        if self._strategy_decides:
-            return False
-        if self.experiment.samples_secretly:
-            return False  # the version waits for its whole cohort
-        held = self.buffer.held
-        enough = held.updates >= self._min_updates
-        return enough and guarded("trigger", self._trigger, lambda: bool(self._trigger.due(held)))
-
-    def _awaits_large_clients(self, now: float) -> bool:
-        """Decide whether a version that is due still waits. Clients in its buffer then rest."""
-        if self.pacing.is_on:
-            answered = self.buffer.held.clients
-            at_work = {c: v for c, v in self.turns.at_work(now).items() if c not in answered}
-            self.turns.resting = self.pacing.waits(self.version, at_work, len(answered))
-        return self.turns.resting
-
     def _save_if_enough(self) -> Iterator[Effect]:
         """Save the buffer when it has as many unrecorded updates as the prefetch allows. Without
         this step, the broker would not deliver any more updates.
@@ -706,31 +754,6 @@ class Coordinator:
         turn = self.turns.resume_from
         whole = not is_built_in(self.experiment)
         yield SaveBuffer(self.buffer.state, folds, self.buffer.waiting, turn, whole)
-
-    def _on_deadline(self, now: float) -> Iterator[Effect]:
-        until = self.turns.next_end_of_work(now) if self.experiment.awaits_trainings else None
-        if self.pacing.is_on and self._is_due() and not self._awaits_large_clients(now):
-            yield from self._close("quorum", now)
-        elif until is not None:
-            # Rounds of earlier releases must repeat with the same timers.
-            is_cohort = self.experiment.participation.mode == "cohort"
-            self._timers.await_trainings(now, now if is_cohort else until)
-        elif self.experiment.aggregation.on_deadline == "abort":
-            text = (
-                f"only {self.buffer.size} of {self.experiment.quorum} updates had arrived at the "
-                "deadline"
-            )
-            yield from self._finish("aborted", text, now)
-        elif self._deadline_steps:
-            yield from self._close("deadline", now)
-        else:
-            self._timers.restart_deadline(now)
-            if self.turns.left_out and not self.turns.open:
-                # The clients for which the version waits may never come.
-                self.turns.admit_again(self.turns.left_out)
-                yield from self._issue(now)
-            if self._attempts.miss_deadline(is_buffer_empty=self.buffer.size == 0):
-                yield self._publish()
 
     def _publish(self, final: bool = False) -> Publish:
         tensors = broadcast_of(self._strategy, self.buffer.state)
@@ -823,8 +846,6 @@ class Coordinator:
     # ---- turns and timers
 
     def _issue(self, now: float) -> Iterator[Effect]:
-        if self.phase != "running" or self.buffer.awaits_masks:
-            return
         for_client = getattr(self._strategy, "for_client", None)
         if for_client or self.experiment.participation.lora_ranks:
             state = self.buffer.state
@@ -835,20 +856,6 @@ class Coordinator:
             assignments = self.turns.issue(self.version, now)
         if assignments:
             yield Assign(assignments, self.turns.patience.seconds)
-        if self._all_wait_forever():
-            cause = "the strategy's for_client" if for_client else "participation.once_per_version"
-            why = f"{cause} lets every client wait, and no version is due"
-            yield from self._finish("failed", why, now)
-        elif not self.experiment.samples_secretly:
-            yield from self._go_on_without_failed(now)
-        elif self.turns.settled(self.version):
-            yield from self._end_sampled_cohort(now)
-
-    def _all_wait_forever(self) -> bool:
-        waiting = len(self.turns.waiting)
-        if not waiting or waiting < self.experiment.everybody:
-            return False
-        return self._due_at() == math.inf and not self._deadline_steps
 
     def _end_sampled_cohort(self, now: float) -> Iterator[Effect]:
         """Make a version even without updates, unless it seems that no client can train."""
@@ -857,11 +864,6 @@ class Coordinator:
             yield from self._give_up(now)
         else:
             yield from self._step("quorum", now)
-            yield from self._issue(now)
-
-    def _closed(self, update_id: str, now: float) -> Iterator[Effect]:
-        if self.turns.close(update_id):
-            yield from self._issue(now)
 
     def _drop_out(self, now: float) -> Iterator[Effect]:
         dropped: list[Assignment] = self.turns.overdue(now)

@@ -100,20 +100,24 @@ class Failures:
         """Returns why the run ends. updates: the number of updates in the open buffer."""
         if not updates:
             return f"{self.in_a_row} trainings failed in a row: {self._last_reason}"
+        needs = needed(experiment, without_failed=True)
         return (
-            f"too few clients can train: a version needs {_needed(experiment)}, but has only "
+            f"too few clients can train: a version needs {needs}, but has only "
             f"{updates}. Client {self._last_client} failed: {self._last_reason}"
         )
 
 
-def _needed(experiment: Experiment) -> str:
-    """Returns how many updates a version needs, with the key that requires this number."""
+def needed(experiment: Experiment, without_failed: bool = False) -> str:
+    """Returns how many updates a version needs, with the key that requires this number.
+
+    without_failed: if all missing clients have failed.
+    """
     aggregation = experiment.aggregation
-    least = experiment.min_updates_without_failed
-    if aggregation.on_deadline == "abort":
-        return "its whole quorum (aggregation.on_deadline = 'abort')"
+    least = experiment.min_updates_without_failed if without_failed else experiment.min_updates
+    if aggregation.on_deadline not in (("step", "extend") if without_failed else ("step",)):
+        return f"its whole quorum (aggregation.on_deadline = {aggregation.on_deadline!r})"
     if least == aggregation.min_updates:
         return f"{least} updates (aggregation.min_updates)"
-    if least == aggregation.least_without_failed(experiment.quorum):
-        return f"{least} updates, for {aggregation.strategy} {aggregation.needs(least)}"
-    return f"{least} updates (secure_aggregation.min_clients)"
+    if (secure := experiment.secure_aggregation) and least == secure.min_clients:
+        return f"{least} updates (secure_aggregation.min_clients)"
+    return f"{least} updates, for {aggregation.strategy} {aggregation.needs(least)}"

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from statistics import fmean
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.strategies.balanced import MAX_CLIENTS
 from fluffle.aggregator.strategies.counted import LARGE_SHARE
 from fluffle.base.saved import saved
@@ -49,7 +50,7 @@ def allowance(experiment: Experiment, is_rationed: bool = False) -> float:
 
 
 class Pacing:
-    """Decides whether a version that has its quorum still waits."""
+    """Names the clients for which a version that has its quorum still waits."""
 
     SAVED = saved("has_waited", "_examples")
 
@@ -74,17 +75,15 @@ class Pacing:
         if self.is_on:
             self._examples[client] = examples
 
-    def waits(self, version: int, at_work: Mapping[str, int], answered: int) -> bool:
+    def awaited(self, version: int, at_work: Mapping[str, int], answered: int) -> list[str]:
         """at_work: the version at which each present training began. answered: the number of
         clients in the buffer.
         """
         if version == 0:
             # A client's first update can only be judged beside that of another.
-            return answered == 1 and len(at_work) > 0
+            return list(at_work) if answered == 1 else []
         behind = [client for client, began in at_work.items() if version - began >= self._allowance]
         usual = fmean(self._examples.values() or [1])
         # A site that has not answered yet may have most of the examples.
-        held = sum(self._examples.get(c, usual if c.isdecimal() else math.inf) for c in behind)
-        waits = held >= LARGE_SHARE * usual * self._experiment.everybody
-        self.has_waited |= waits
-        return waits
+        held = sum(self._examples.get(c, math.inf if is_site(c) else usual) for c in behind)
+        return behind if held >= LARGE_SHARE * usual * self._experiment.everybody else []

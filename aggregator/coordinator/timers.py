@@ -15,9 +15,9 @@ from fluffle.schemas import Experiment
 #: has just returned.
 FINAL_WAIT_S = 60.0
 FINAL_AGAIN_S = 5.0
-#: A version that waits for its trainings stays open for this time after each update. The worker
-#: may just have taken another turn, and reports a training only after two seconds.
-QUIET_S = 5.0
+#: After each answer, clients that were asked have this time for a first sign. The worker may just
+#: have taken another turn, and reports a training only after two seconds.
+_QUIET_S = 5.0
 
 _NEVER = float("inf")
 
@@ -27,7 +27,9 @@ class Timers:
     aggregator started.
     """
 
-    SAVED = saved("deadline", "_before_s", "_started_at", "_held_since", "_waits_until")
+    SAVED = saved(
+        "deadline", "decide_at", "_before_s", "_started_at", "_held_since", "_waits_until"
+    )
 
     def __init__(self, experiment: Experiment, before_s: float) -> None:
         self._experiment = experiment
@@ -40,6 +42,8 @@ class Timers:
         #: The time when the buffer closes without a quorum. In a run that is finishing: the time to
         #: publish the last version again.
         self.deadline = _NEVER
+        #: The time at which the present wait for the next version must be decided again.
+        self.decide_at = _NEVER
 
     def start(self, now: float) -> None:
         """Start the clock of the run."""
@@ -57,12 +61,10 @@ class Timers:
         """Begin to measure the time until the deadline of a new buffer."""
         self.deadline = now + self._experiment.deadline_s
 
-    def await_trainings(self, now: float, until: float = -_NEVER) -> None:
-        """Keep the buffer open until a training that begins now could be reported.
-
-        until: no known training ends before this time. If it is hours away, few timers are enough.
-        """
-        self.deadline = max(self.deadline, now + max(QUIET_S, (until - now) / 4))
+    def await_trainings(self, now: float) -> None:
+        """Move a deadline that is not fixed, so that a training that begins now can be reported."""
+        if self._experiment.awaits_trainings:
+            self.deadline = max(self.deadline, now + _QUIET_S)
 
     def hold(self, now: float) -> None:
         """Begin to measure how long updates wait for the ledger. The time starts when the first
@@ -103,4 +105,6 @@ class Timers:
         """Returns the time of the next deadline. ``turns``: the time when the next turn is
         overdue.
         """
-        return min(self.deadline, turns, *((self.save_at(), self.ends_at()) if running else ()))
+        if running:
+            return min(self.decide_at, turns, self.save_at(), self.ends_at())
+        return min(self.deadline, turns)

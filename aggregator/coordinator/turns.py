@@ -1,4 +1,4 @@
-"""Knows which clients are training and which turns are overdue, and issues new turns.
+"""Issues turns to pooled clients, and knows which turns are open and which are overdue.
 
 A turn is overdue after ``patience`` seconds. ``patience`` may change while a turn is open. A turn
 is not overdue while its client is known to be at work.
@@ -14,16 +14,8 @@ The selection chooses among the clients that are available and not busy. If too 
 available, turns wait until another client becomes available (``next_call``), a client finishes its
 turn, or a version is made.
 
-A client whose training has failed is *left out*: it gets no further turn until the next version,
-unless the coordinator admits it again. A site that has failed is left out too, so that no version
-waits for it. If a site fails before it has sent any update, its service usually ends. So such a
-site stays left out until it sends an update.
-
-A cohort of sites has all sites, and no turns. Without ``deadline_s``, its first round waits for
-each site that has neither joined nor rejected the study, because people start and approve sites.
-
-In concurrent mode, a strategy or ``once_per_version`` may let a client *wait*: it gets no turn
-until the next version.
+Only a client that is free in the ``Roster`` gets a turn. One that has failed, or that a strategy or
+``once_per_version`` has paused, is free again with the next version.
 
 With ``privacy.sampling``, a secret decides for each client whether it is in the cohort. Dropouts
 are not replaced. The version is made when every turn was answered, has failed or is overdue.
@@ -32,12 +24,19 @@ are not replaced. The version is made when every turn was answered, has failed o
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from typing import Literal
 
 from fluffle.aggregator.coordinator.patience import Patience
+from fluffle.aggregator.coordinator.roster import Roster, is_site
 from fluffle.aggregator.coordinator.selection import NEVER, Selector, sample_cohort
 from fluffle.base.saved import saved
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
+
+#: What pooled clients can still add to the open buffer. answers: a turn is open, or a client comes
+#: before the deadline. away: the next one comes later. gone: the missing ones never come.
+#: complete: no client is missing, unless it has failed. hopeless: all trainings seem to fail.
+Outlook = Literal["answers", "away", "gone", "complete", "hopeless"]
 
 
 class _InAny:
@@ -54,9 +53,9 @@ class Turns:
     """The turns that were issued and have no answer yet, in the order of their issue."""
 
     SAVED = saved(
-        "next", "first", "open", "left_out", "patience", "_busy", "_again", "_cohort", "_states",
-        "_in_buffer", "_sampled", "_waits", "_sites_left_out", "waiting", "unfinished",
-        "_trains_until", "resting",
+        "next", "first", "open", "patience", "roster", "unfinished", "resting", "_again", "_cohort",
+        "_states", "_in_buffer", "_sampled", "_waits",
+        left_out=None, waiting=None, _busy=None, _sites_left_out=None, _trains_until=None,
     )  # fmt: skip
 
     def __init__(
@@ -90,7 +89,7 @@ class Turns:
         #: Whether a client may be in a buffer only once.
         self._once = experiment.secure_aggregation is not None
         self._cohort_mode = experiment.participation.mode == "cohort"
-        self._busy: set[str] = set()
+        self.roster = Roster()
         self._again: list[Assignment] = []
         #: For each client of the current version's cohort: whether the client has contributed.
         #: Empty in concurrent mode.
@@ -104,21 +103,8 @@ class Turns:
         self._sampled = -1
         #: Whether a turn waits because no client is available.
         self._waits = False
-        #: The pooled clients that are left out, each with its failed turn.
-        self.left_out: dict[str, Assignment] = {}
         #: The clients whose turns were open when the run ended.
         self.unfinished: list[str] = []
-        #: The clients that wait for the next version.
-        self.waiting: set[str] = set()
-        #: The sites that are left out, each with whether it stays so in later versions.
-        self._sites_left_out: dict[str, bool] = {}
-        #: For sites, and clients with an open turn: until when they are known to be at work.
-        self._trains_until: dict[str, float] = {}
-        #: For each site: the newest version at the time when its present training began.
-        self._site_began: dict[str, int] = {}
-        waits_for_sites = experiment.has_site_rounds and experiment.awaits_trainings
-        #: The sites for which the first round waits, although they are not at work.
-        self.not_joined = set(experiment.residents if waits_for_sites else ()) - self._in_buffer
         #: Whether the clients in the buffer get no further turn until the next version.
         self.resting = False
 
@@ -134,16 +120,14 @@ class Turns:
         version.
         """
         if self._cohort_mode:
-            self.open.clear()
-            self._busy.clear()
+            for update_id in list(self.open):
+                self.roster.move(self.open.pop(update_id)[0].client, "finish")
             self._cohort.clear()
             self._again.clear()
-            self._trains_until.clear()
         self._in_buffer.clear()
-        self.left_out.clear()
-        self.waiting.clear()
+        for client in [*self.failed(), *self._paused()]:
+            self.roster.move(client, "release")
         self.resting = False
-        self._sites_left_out = {site: True for site, stays in self._sites_left_out.items() if stays}
         self._waits = False
         self.first = self.next
 
@@ -164,7 +148,7 @@ class Turns:
         client that was chosen in concurrent mode.
         """
         self._waits = False
-        if self._experiment.has_site_rounds:
+        if self._experiment.has_site_rounds or not self._concurrency:
             return []
         if self._cohort_mode:
             return self._issue_cohort(version, now)
@@ -190,7 +174,7 @@ class Turns:
         """Returns the name of the state from which the client's next turn continues. Returns None
         if clients keep no state, and for a site that manages its own.
         """
-        if self._states is None or not (client.isdecimal() or self._names_site_states):
+        if self._states is None or (is_site(client) and not self._names_site_states):
             return None
         return self._states.get(client, "")
 
@@ -214,12 +198,14 @@ class Turns:
         """
         return self._once and update.client in self._in_buffer
 
-    def contributed(self, update: ClientUpdate) -> None:
+    def contributed(self, update: ClientUpdate, version: int) -> None:
         """End the turn of this update, and remember that the buffer contains the update."""
         self.close(update.update_id)
         self._in_buffer.add(update.client)
-        self.left_out.pop(update.client, None)
-        self.site_is_back(update.client)
+        if not is_site(update.client):
+            self.roster.move(update.client, "release")  # a late update, after another has failed
+            if self._experiment.participation.once_per_version and update.base_version == version:
+                self.roster.move(update.client, "pause")
         if self._cohort_mode:
             self._cohort[update.client] = True
         if self._states is not None:
@@ -240,15 +226,12 @@ class Turns:
         entry = self.open.pop(update_id, None)
         if entry is None:
             return False
-        self._busy.discard(entry[0].client)
-        self._trains_until.pop(entry[0].client, None)
+        self.roster.move(entry[0].client, "finish")
         self._selector.freed(entry[0].client)
         return True
 
     def fail(self, update_id: str) -> bool:
-        """End a turn whose training has failed, and leave its client out. Returns False if the turn
-        was not open.
-        """
+        """End a turn whose training has failed. Returns False if the turn was not open."""
         if update_id not in self.open:
             return False
         assignment, _ = self.open[update_id]
@@ -256,70 +239,42 @@ class Turns:
         # The late update of an earlier turn may already count for this cohort.
         has_its_place = self._cohort_mode and assignment.client in self._in_buffer
         if assignment.kind == "train" and not has_its_place:
-            self.left_out[assignment.client] = assignment
+            self.roster.move(assignment.client, "fail").turn = assignment
         return True
 
-    def leave_site_out(self, site: str, until_it_answers: bool) -> None:
-        """Do not wait for this site. until_it_answers: not in later versions either."""
-        self._sites_left_out[site] = until_it_answers
-
-    def site_is_back(self, site: str) -> None:
-        """Wait for this site again, because it takes part."""
-        self._sites_left_out.pop(site, None)
-        self.not_joined.discard(site)
+    def failed(self) -> list[str]:
+        """Returns the pooled clients that get no turn, because they have failed in this version."""
+        return [client for client in self.roster.among("failed") if not is_site(client)]
 
     def admit_again(self, clients: Iterable[str]) -> None:
-        """Allow further turns for these clients, if they are left out."""
-        for client in list(clients):
-            failed_turn = self.left_out.pop(client, None)
-            if failed_turn is None:
+        """Allow further turns for these pooled clients, if they have failed."""
+        for client in clients:
+            if client not in self.roster.among("failed"):
                 continue
+            failed_turn = self.roster.move(client, "release").turn
             self._selector.freed(client)
             # The number of a turn decides its random numbers, so a deterministic cohort repeats it.
-            if self._experiment.aggregation.deterministic and self._places_left() > 0:
+            if failed_turn and self._experiment.aggregation.deterministic and self._places_left():
                 self._again.append(failed_turn)
 
-    def only_failed_are_missing(self) -> bool:
-        """Returns whether clients are left out, and no other client can bring the open buffer
-        closer to its quorum.
-        """
-        if not self.left_out and not self._sites_left_out:
-            return False
+    def outlook(self, deadline: float) -> Outlook:
+        """Returns what pooled clients can add to the buffer, after all turns have been issued."""
         if self.open and self._experiment.aggregation.trigger != "clients":
-            return False
-        if self._everybody_has_answered():
-            return True
-        # A selection may forbid the remaining clients.
-        nobody_comes = not self._waits or self._selector.next_arrival == NEVER
-        sites_answered = all(
-            site in self._in_buffer or site in self._sites_left_out
-            for site in self._experiment.residents
-        )
-        return not self.open and nobody_comes and sites_answered
+            return "answers"  # a second update of a client helps, too
+        arrival = self._selector.next_arrival if self._waits else NEVER
+        is_complete = self._all_have_answered()
+        if is_complete and (self.open or self.roster.among("failed")):
+            return "complete"
+        if self.open or arrival <= deadline:
+            return "answers"
+        if is_complete or not self._waits:
+            return "complete"
+        return "gone" if arrival == NEVER else "away"
 
-    def still_training(self, client: str, until: float) -> None:
-        """Note that a pooled client works on its turn until this time."""
-        if client in self._busy:
-            self._trains_until[client] = until
-
-    def site_trains(self, site: str, version: int, until: float) -> None:
-        """Note that a site is at work until this time. version: the newest one."""
-        self._trains_until[site] = max(until, self._trains_until.get(site, until))
-        self._site_began.setdefault(site, version)
-
-    def site_stops(self, site: str) -> None:
-        """Note that a site's training has ended."""
-        self._trains_until.pop(site, None)
-        self._site_began.pop(site, None)
-
-    def at_work(self, now: float) -> dict[str, int]:
-        """Returns the clients that are known to be at work, with the version of their start."""
-        began = {turn.client: turn.version for turn, _ in self.open.values()} | self._site_began
-        return {c: v for c, v in began.items() if self._trains_until.get(c, -NEVER) >= now}
-
-    def next_end_of_work(self, now: float) -> float | None:
-        """Returns until when all clients that are at work stay so; None if there are none."""
-        return min((until for until in self._trains_until.values() if until >= now), default=None)
+    def all_are_paused(self) -> bool:
+        """Returns whether every client of the run is pooled, and waits for the next version."""
+        experiment = self._experiment
+        return not experiment.residents and len(self.roster.among("paused")) >= experiment.everybody
 
     def overdue(self, now: float) -> list[Assignment]:
         """End the turns that have no answer at their deadline. Returns these turns as dropouts."""
@@ -331,7 +286,7 @@ class Turns:
         has_limit = self._experiment.participation.assignment_deadline_s is not None
         dropped = []
         for assignment in due:
-            if has_limit or self._trains_until.get(assignment.client, -NEVER) < now:
+            if has_limit or not self._is_at_work(assignment.client, now):
                 self.close(assignment.assignment_id)
                 dropped.append(assignment)
             else:
@@ -349,36 +304,43 @@ class Turns:
         overdue = first + self.patience.seconds
         return min(overdue, self._selector.next_arrival) if self._waits else overdue
 
-    def somebody_comes(self, now: float) -> bool:
-        """Returns whether a client has become available for a waiting turn."""
-        return self._waits and now >= self._selector.next_arrival
-
     def open_numbers(self) -> Iterator[int]:
         """Yields the number of each open turn."""
         return (assignment.turn for assignment, _ in self.open.values())
 
-    def _everybody_has_answered(self) -> bool:
-        """Returns whether each client has an update in the open buffer, or is left out."""
-        left_out = [*self.left_out, *self._sites_left_out]
-        without_update = sum(client not in self._in_buffer for client in left_out)
-        return len(self._in_buffer) + without_update >= self._experiment.everybody
+    def _is_at_work(self, client: str, now: float) -> bool:
+        working = self.roster.among("working").get(client)
+        return working is not None and working.until > now
+
+    def _paused(self) -> list[str]:
+        return [client for client in self.roster.among("paused") if not is_site(client)]
+
+    def _count(self, state: Literal["failed", "paused"]) -> int:
+        """Returns the number of pooled clients in this state, without a look at each of them."""
+        clients = self.roster.among(state)
+        return len(clients) - sum(site in clients for site in self._experiment.residents)
+
+    def _all_have_answered(self) -> bool:
+        """Returns whether each pooled client has an update in the open buffer, or has failed."""
+        sites = sum(site in self._in_buffer for site in self._experiment.residents)
+        failed = sum(client not in self._in_buffer for client in self.failed())
+        return len(self._in_buffer) - sites + failed >= self._experiment.task.clients
 
     def _places_left(self) -> int:
         """Returns how many more clients the cohort needs."""
-        return self._concurrency - len(self._in_buffer) - len(self.open) - len(self._again)
+        return max(0, self._concurrency - len(self._in_buffer) - len(self.open) - len(self._again))
 
     def _fill(self, version: int, now: float, must_wait: Callable[[str], bool]) -> list[Assignment]:
         issued: list[Assignment] = []
-        able = self._experiment.task.clients - len(self.left_out)
-        answered = self._in_buffer if self._once or self.resting else ()
-        taken = _InAny(self._busy, self.left_out, self.waiting, answered)
-        while len(self.open) < min(self._concurrency, able - len(self.waiting)):
+        able = self._experiment.task.clients - self._count("failed")
+        taken = _InAny(self.roster, self._in_buffer) if self._once or self.resting else self.roster
+        while len(self.open) < min(self._concurrency, able - self._count("paused")):
             chosen = self._choose(version, now, taken)
             if not chosen:
                 self._waits = True
                 break
             if must_wait(chosen[0]):
-                self.waiting.add(chosen[0])
+                self.roster.move(chosen[0], "pause")
             else:
                 issued.append(self._open(chosen[0], version, now))
         return issued
@@ -398,7 +360,7 @@ class Turns:
                     issued.append(self._open(client, version, now))
         issued += [self._add(assignment, now) for assignment in self._again]
         self._again.clear()
-        able = self._experiment.task.clients - len(self.left_out)
+        able = self._experiment.task.clients - self._count("failed")
         while len(self._in_buffer) + len(self.open) < min(wanted, able):
             chosen = self._choose(version, now, self._cohort) or self._absent(now)
             if not chosen:
@@ -427,10 +389,10 @@ class Turns:
     def _choose(self, version: int, now: float, taken: Container[str]) -> list[str]:
         """Choose one client for the next turn. Returns an empty list if no client is available."""
         number = self.next
-        if self.waiting:
+        if paused := self._count("paused"):
             # With the same number, each choice would first draw all clients that already wait.
             # With the numbers of later turns, the next version would draw the same clients.
-            number += len(self.waiting) + (version + 1) * 2**32
+            number += paused + (version + 1) * 2**32
         return self._selector.choose(
             number, version, 1, now, taken=taken, in_buffer=self._in_buffer
         )
@@ -439,11 +401,7 @@ class Turns:
         """Returns a client of the cohort that has dropped out or was admitted again, and is
         available now. Returns an empty list if there is no such client.
         """
-        absent = [
-            client
-            for client, done in self._cohort.items()
-            if not done and client not in self._busy and client not in self.left_out
-        ]
+        absent = [c for c, done in self._cohort.items() if not done and c not in self.roster]
         self._selector.wait_for(absent, now)
         return [client for client in absent if self._selector.is_there(client, now)][:1]
 
@@ -464,5 +422,7 @@ class Turns:
         self.open[assignment.assignment_id] = (assignment, now)
         if assignment.kind == "train":
             self.patience.issued(assignment.assignment_id, now)
-        self._busy.add(assignment.client)
+        client = self.roster.move(assignment.client, "ask")
+        client.turn = assignment
+        client.began = assignment.version
         return assignment

@@ -25,6 +25,7 @@ MAY_CHANGE = tuple(
     for name, table in Experiment.table_types().items()
     for key, field in table.model_fields.items()
     if any(isinstance(mark, MayChange) and mark.within is None for mark in field.metadata)
+    and key != "deadline_s"  # it may change only among sites, and runs are compared by it
 )
 
 

@@ -138,9 +138,9 @@ class Presence:
             )
         if self._lasts("nobody answers", bool(takers) and not self.last_heard):
             _log.warning(
-                "workers have received turns, but no worker has answered for %d s. Building a "
-                "large model can take this long. If a worker's log says that it ignored turns, "
-                "install this release of Fluffle on its machine",
+                "workers are connected, but no worker has answered for %d s. Building a large "
+                "model can take this long. If a worker's log says that it dropped or ignored "
+                "turns, install this release of Fluffle on its machine",
                 SILENT_S,
             )
 

@@ -15,9 +15,9 @@ from itertools import islice
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.observers.base import Observer
-from fluffle.aggregator.observers.missing_sites import MissingSites
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.aggregator.observers.troubles import Troubles
+from fluffle.aggregator.observers.waits import Waits
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.triggers.base import Held
 from fluffle.broker import AggregatorPort
@@ -42,7 +42,7 @@ class StatusObserver(Observer):
         self._file = run.folder / LIVE
         self._due = time.monotonic() + EVERY_S
         #: Two observers that the leader must call, too.
-        self.missing_sites = MissingSites(coordinator, presence, run.now)
+        self.waits = Waits(coordinator, presence, run)
         self.troubles = Troubles(time.monotonic if run.clock == "virtual" else run.now)
 
     def tick(self) -> None:
@@ -133,7 +133,7 @@ class StatusObserver(Observer):
             failure=self.troubles.failure[:400],
             pause_s=self.troubles.pause_s,
             longest_pause_s=self.troubles.longest_pause_s,
-            missing_sites=self.missing_sites.waiting()[:400],
+            missing_sites=self.waits.sentences()[:400],
             busy=self.troubles.busy,
         )
 

@@ -90,10 +90,11 @@ def versions_say_what_they_are_made_of(
     table = experiment.aggregation
     trigger = own_one(TRIGGER, "aggregation.trigger", table.trigger, table.trigger_parameters)
     full = "quorum" if table.trigger == UPDATES else "trigger"
-    reasons = ["initial", "deadline", full]
+    reasons = ["initial", "deadline", "absences", full]
     if not is_built_in(experiment):
         reasons.append("strategy")
-    if ledger.count("failures") or ledger.count("rejections"):
+    # A site can also say no in an event, which the ledger does not store.
+    if experiment.residents or ledger.count("failures") or ledger.count("rejections"):
         reasons.append("failures")
     quorum = experiment.quorum
     if table.quorum is None and experiment.residents:

@@ -37,6 +37,13 @@ def _is_raised(before: int | None, now: int | None) -> bool:
     return now is None or (before is not None and now > before)
 
 
+def _deadline_is_method(experiment: Any) -> bool:
+    """Returns whether another deadline makes another experiment. Among sites, it only limits a
+    wait, unless it is the trigger.
+    """
+    return not experiment.residents or experiment.aggregation.trigger == "deadline"
+
+
 class AggregationTable(Table):
     """When a buffer closes, and how its updates become a new version."""
 
@@ -66,10 +73,10 @@ class AggregationTable(Table):
     #: Keyword arguments of the trigger. trigger = "examples" needs the argument examples, the
     #: number of examples that closes the buffer.
     trigger_parameters: KeywordArguments | None = None
-    #: The buffer closes this many seconds after the last version, even if the quorum is not
-    #: reached. Without this key, a version also waits for clients that are still at work: in
-    #: cohorts, with [privacy], and with balanced or paced.
-    deadline_s: Positive | None = DEADLINE_S
+    #: The buffer closes at most this many seconds after the last version, even if the quorum is not
+    #: reached. Without this key, a version also waits for clients that make progress: in cohorts,
+    #: with [privacy], and with balanced or paced. See docs/concepts.md.
+    deadline_s: Annotated[Positive | None, MayChange(unless=_deadline_is_method)] = DEADLINE_S
     #: What to do if the deadline passes before the quorum is reached. step: make a version if at
     #: least min_updates updates have arrived, else extend. extend: wait for another deadline.
     #: abort: end the run.

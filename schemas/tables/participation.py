@@ -63,8 +63,8 @@ class ParticipationTable(Table):
     once_per_version: Annotated[bool | None, OnlyWith("mode", ("concurrent",))] = None
     #: A turn without an update after this time (in seconds) is a dropout. Default: three times the
     #: duration of the longest of the last 100 turns, but at least 10 and at most 600. Until 5 turns
-    #: have ended, the default is 600. Without this key, a client is no dropout while it is at work;
-    #: for a simulated device, only if the deadline waits too (aggregation.deadline_s).
+    #: have ended, the default is 600. Without this key, a client is no dropout while it makes
+    #: progress; for a simulated device, only if the deadline waits too (aggregation.deadline_s).
     assignment_deadline_s: Annotated[Positive | None, MayChange()] = None
     #: The time that a client rests between its turns, in seconds, drawn uniformly from [low, high].
     pause_s: Range = (0.0, 0.0)

@@ -14,6 +14,7 @@ from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate, Evaluation, Event, Tensors
 from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.stillness import Stillness
 from tests.aggregator.scripted import MODEL, Federation, noise
 
 
@@ -57,6 +58,7 @@ class SiteFederation(Federation):
         base: int | None = None,
         examples: int = 50,
         attempt: int = 0,
+        train_s: float = 0.0,
         **headers: int,
     ) -> None:
         """The site sends an update, by default for the newest version."""
@@ -70,6 +72,7 @@ class SiteFederation(Federation):
             worker=site,
             sends=self.sends,
             examples=examples,
+            train_s=train_s,
             tensors={
                 k: a * factor if k.startswith("trainable/") else a
                 for k, a in noise(self.shapes[False], base).items()
@@ -81,6 +84,12 @@ class SiteFederation(Federation):
     def tell(self, site: str, kind: str, reason: str | None = None) -> None:
         event = Event(run=self.coordinator.run, kind=kind, worker=site, client=site, reason=reason)
         self.worker.emit(Envelope.of(event))
+        self.settle()
+
+    def report(self, site: str, still_s: int, has_steps: bool = False) -> None:
+        """The site says that it trains, and has made no progress for so long."""
+        event = Event(run=self.coordinator.run, kind="training", worker=site, client=site)
+        self.worker.emit(Envelope.of(event, Stillness(still_s, has_steps).headers()))
         self.settle()
 
     def share(self, site: str, version: int | None = None, **metrics: float) -> None:

@@ -49,11 +49,11 @@ def test_a_round_waits_while_a_site_trains_and_takes_it_back_after_a_dropout(
     assert run.coordinator.version == 0
     run.wait(31)
     assert run.coordinator.version == 1
-    # Its late update does not count, but shows just before the deadline that it is back
+    # Its late update does not count, but shows that it is back
     run.train("a")
-    run.train("b")
     run.wait(9)
     run.train("c", base=0)
+    run.train("b")
     run.wait(2)
     run.train("c")
     assert (run.coordinator.version, run.coordinator.updates) == (2, 5)
@@ -77,7 +77,8 @@ def test_the_log_names_a_site_that_hangs_and_then_dies(
     tmp_path: Path, mode: str, said: list[str]
 ) -> None:
     run = SiteFederation(tmp_path, "abc", mode=mode, experiment={"versions": 3})
-    for site in "abcab":
+    run.train("c", train_s=100)
+    for site in "abab":
         run.train(site)
     for _ in range(40):
         run.tell("c", "training")
@@ -86,9 +87,9 @@ def test_the_log_names_a_site_that_hangs_and_then_dies(
     run.train("a")
     run.train("b")
     run.wait(11)
-    assert [line for line in said if "for c (" in line or "without c" in line] == [
-        "Version 2 has waited 60 s for c (training).",
-        "Version 2 has waited 120 s for c (training).",
-        "version 2 goes on without c",
-        "the last version was made without c, so it may fit the data there badly",
-    ]
+    first, second, absent, last = [line for line in said if "c (" in line]
+    assert "waited 60 s for c (training" in first
+    assert "ends in 240 s" in first
+    assert "waited 120 s for c (training" in second
+    assert "version 2 goes on without c (is silent)" in absent
+    assert "the last version was made without c" in last

@@ -26,7 +26,7 @@ def test_a_round_drops_no_site_while_the_aggregator_hears_nothing(
 
     run = BehindProxy(tmp_path, "ab", mode="cohort")
     with closing(run.port), closing(run.service):
-        run.coordinator.on_joined("b")
+        run.coordinator.on_joined("b", run.now)
         run.train("a")
         settles(lambda: run.coordinator.buffer.size == 1)
         proxy.swallow()

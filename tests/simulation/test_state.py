@@ -39,10 +39,11 @@ NOT_SAVED = {
         _has_rejected _older _on_locked _rejections _replica""",
     "Archive": "_durable _epoch _file _folder _segments _size",
     "Coordinator": """experiment run _listens _min_updates _plan _secure _site_means _strategy
-        _trigger _is_shortened""",
+        _trigger _is_shortened _rules _unable_sites attendance roster wait""",
     "Buffer": "expected _in_client_order _masked _quorum _strategy _summing _together",
-    "Turns": """_site_began _names_site_states not_joined
-        _cohort_mode _concurrency _experiment _once _run _sampling_key _selector""",
+    "Turns": """_names_site_states _cohort_mode _concurrency _experiment _once _run _sampling_key
+        _selector""",
+    "Roster": "",
     "Patience": "_most _said",
     # A selection observes the ledger's versions again.
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",

@@ -22,6 +22,7 @@ from fluffle.aggregator.coordinator.failures import Failures
 from fluffle.aggregator.coordinator.outliers import Recent
 from fluffle.aggregator.coordinator.pacing import Pacing
 from fluffle.aggregator.coordinator.patience import Patience
+from fluffle.aggregator.coordinator.roster import Client, Roster
 from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.stopping import Stopping
 from fluffle.aggregator.coordinator.timers import Timers
@@ -58,6 +59,7 @@ PARTS: Mapping[str, type] = {
     "Coordinator": Coordinator,
     "Buffer": Buffer,
     "Turns": Turns,
+    "Roster": Roster,
     "Patience": Patience,
     "Selector": Selector,
     "UpdateAdmission": UpdateAdmission,
@@ -76,6 +78,7 @@ RECORDS: Mapping[str, type] = {
     "ClientFailed": ClientFailed,
     "Evaluation": Evaluation,
     "UpdateRecord": UpdateRecord,
+    "Client": Client,
     "Place": Place,
     "InFlight": InFlight,
     "TurnStart": TurnStart,

@@ -38,6 +38,7 @@ from fluffle.simulation.arrivals import Arrivals
 from fluffle.simulation.checkpoints import About, Checkpoint, save
 from fluffle.simulation.clients import Clients
 from fluffle.simulation.disk_space import check_disk_space
+from fluffle.simulation.earlier import convert_waits
 from fluffle.simulation.evaluations import DueEvaluation, Evaluations
 from fluffle.simulation.events import EVENTS, Clock, EventLog, Events
 from fluffle.simulation.in_flight import bundles_of, bytes_in_flight
@@ -323,6 +324,7 @@ class VirtualRun:
         constants = coordinator.run, coordinator.plan
         value = checkpoint.load(self._states, constants, _cached(coordinator))
         self._clients.needed_states.restored(coordinator.run.run_id)
+        convert_waits(coordinator, value["parts"]["leader"]["coordinator"])
         for name, part in self._parts(leader).items():
             put_back(part, value["parts"][name])
         assert self._clients.model is not None

@@ -1,0 +1,125 @@
+"""Knows the state of each client. ``TRANSITIONS`` has all changes of a state.
+
+==========  ========================================================================================
+free        a pooled client that may get a turn. It needs no memory
+new         a site of which the run has not heard yet
+undecided   the same in the first round among sites, until the site joins or says no
+asked       has a turn, or is a site to which the newest version was sent
+working     is known to be at work
+paused      gets no work until the next version
+failed      has failed in this version
+unable      a site that has said no, has no training left, or has never been able to train
+left        a site that has said that it stops
+silent      a site that has not been heard in time
+stuck       is alive, but has made no progress for too long (``pauses``)
+==========  ========================================================================================
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Literal, get_args
+
+from fluffle.base.saved import saved
+from fluffle.schemas import Assignment
+
+State = Literal[
+    "free", "new", "undecided", "asked", "working", "paused", "failed", "unable", "left", "silent",
+    "stuck",
+]  # fmt: skip
+Event = Literal[
+    "list", "invite", "ask", "work", "stand still", "time out", "finish", "pause", "fail",
+    "give up", "decline", "leave", "release",
+]  # fmt: skip
+
+
+def _from_all(to: State, but: tuple[State, ...] = ()) -> dict[State, State]:
+    return {state: to for state in get_args(State) if state not in but}
+
+
+#: For each event: the states that it changes, each with the next state.
+TRANSITIONS: Mapping[Event, Mapping[State, State]] = {
+    "list": {"free": "new", "undecided": "new"},
+    "invite": {"free": "undecided"},
+    "ask": {"free": "asked"},
+    # A report can arrive after the answer that has ended its training.
+    "work": _from_all("working", but=("free", "paused")),
+    "stand still": _from_all("stuck", but=("free", "paused")),
+    "time out": {"new": "silent", "asked": "silent", "working": "silent"},
+    "finish": _from_all("free"),
+    "pause": {"free": "paused"},
+    # A site whose people have not decided yet reports this as a failure.
+    "fail": _from_all("failed", but=("undecided", "paused", "unable")) | {"left": "unable"},
+    "give up": _from_all("unable", but=("undecided",)),
+    "decline": _from_all("unable"),
+    "leave": _from_all("left") | {"failed": "unable", "unable": "unable"},
+    "release": {"paused": "free", "failed": "free"},
+}
+#: A pooled client is in one of these states exactly while it has an open turn.
+WITH_TURN: Collection[State] = ("asked", "working", "stuck")
+
+
+@dataclass(slots=True)
+class Client:
+    """The state of one client, and the times that belong to this state."""
+
+    state: State = "free"
+    #: The wait for the client ends at this time, unless it is heard again.
+    until: float = -inf
+    #: The wait ends at this time even if the client is heard, unless it makes progress.
+    limit: float = -inf
+    #: The newest version at the time when its present work began.
+    began: int = 0
+    #: The turn of a pooled client.
+    turn: Assignment | None = None
+
+
+class Roster:
+    """All clients that are not free. ``name in roster`` says whether a client is among them."""
+
+    SAVED = saved("_clients", "_of_state")
+
+    def __init__(self) -> None:
+        self._clients: dict[str, Client] = {}
+        self._of_state: dict[State, dict[str, Client]] = {state: {} for state in get_args(State)}
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._clients
+
+    def __getitem__(self, name: str) -> Client:
+        return self._clients.get(name) or Client()
+
+    def among(self, state: State) -> Mapping[str, Client]:
+        """Returns the clients in this state. The result follows later changes."""
+        return self._of_state[state]
+
+    def among_any(self, *states: State) -> Mapping[str, Client]:
+        """As ``among``, for several states."""
+        return ChainMap(*(self._of_state[state] for state in states))
+
+    def move(self, name: str, event: Event) -> Client:
+        """Apply an event to a client's state. Returns the client."""
+        client = self[name]
+        after = TRANSITIONS[event].get(client.state, client.state)
+        if after == client.state:
+            return client
+        self._of_state[client.state].pop(name, None)
+        client.state = after
+        if after == "free":
+            del self._clients[name]
+        else:
+            self._clients[name] = self._of_state[after][name] = client
+        return client
+
+    def at_work(self, now: float) -> dict[str, Client]:
+        """Returns the clients that are known to be at work, or have just begun."""
+        groups = self._of_state["asked"], self._of_state["working"]
+        return {name: one for group in groups for name, one in group.items() if one.until > now}
+
+
+def is_site(client: str) -> bool:
+    """Returns whether this is the name of a site. Pooled clients have numbers."""
+    return not client.isdecimal()
