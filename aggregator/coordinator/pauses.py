@@ -40,11 +40,12 @@ class _Training:
     has_steps: bool = False
 
     def move(self, at: float) -> None:
-        """Note progress. A pause is known only as far as it was reported."""
-        if at > self.moved_at:
+        """Note the time of the last progress. A pause is known only as far as it was reported."""
+        # Reports are rounded and delayed, so the same progress seems to have different times.
+        if at >= self.heard_at:
             pause_s = self.heard_at - max(self.moved_at, self.began_at)
             self.longest_pause_s = max(self.longest_pause_s, pause_s)
-            self.moved_at = at
+        self.moved_at = max(self.moved_at, at)
 
 
 class Pauses:

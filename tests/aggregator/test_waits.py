@@ -1,5 +1,8 @@
 """For whom a version waits, how long, and what the run says about it."""
 
+import random
+from itertools import accumulate
+
 import pytest
 
 from fluffle.aggregator.coordinator import pauses, roster
@@ -98,6 +101,16 @@ def test_a_site_that_hangs_holds_one_version_and_counts_when_it_answers(
     run.die()
     with opened(tmp_path) as ledger:
         assert verify(ledger) == []
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_reports_that_are_rounded_and_delayed_show_no_progress(seed):
+    rng = random.Random(seed)
+    known = pauses.Pauses()
+    known.answered("c", 2.0, now=0.0)
+    for sent_s in accumulate(rng.uniform(5, 5.1) for _ in range(100)):
+        limit = known.limit_after("c", sent_s + rng.uniform(0, 4), Stillness(int(sent_s)), 30)
+        assert 30 <= limit < 35
 
 
 @MODES
