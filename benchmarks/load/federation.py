@@ -65,6 +65,11 @@ class Federation:
         journal = ["--journal", str(self._journal(name))]
         self._start(name, [*FLUFFLE, *what, *journal, *where])
 
+    def site(self, name: str, task: str) -> None:
+        """Start a site. task: FILE.py:Class in this folder."""
+        what = ["worker", "--client-id", name, "--task", str(HERE / task)]
+        self._start(name, [*FLUFFLE, *what, "--state", str(self.folder), "--broker", self.node.url])
+
     def crowd(self, name: str, workers: int) -> None:
         """Start many workers in one process."""
         script = [sys.executable, str(HERE / "crowd.py")]

@@ -697,3 +697,20 @@ def test_the_line_for_the_report_asks_for_the_same_target(toy: Path) -> None:
     words = ["sweep", str(toy), "--grid", "quorum=2", "--target", "0.5", "--out", "my sweep"]
     done = CliRunner().invoke(app, words, catch_exceptions=False)
     assert done.stdout.splitlines()[-1].endswith("fluffle report 'my sweep' --target 0.5")
+
+
+def test_runs_that_stored_the_default_of_max_cache_mb_keep_it(toy: Path) -> None:
+    small = {"strategy": "balanced", "max_cache_mb": 5.0}
+    usual = {"strategy": "balanced"}
+    sweep(toy, {"small": small, "usual": usual}, seeds=1)
+    # Given the plan as 0.4.0 has stored it
+    plan = json.loads(Path("s", PLAN).read_text())
+    for run in plan["runs"]:
+        table = run["experiment"]["aggregation"]
+        table["max_cache_mb"] = table["max_cache_mb"] or 1000.0
+        del table["formula"]
+    Path("s", PLAN).write_text(json.dumps(plan))
+    # When the sweep is started again, then each run has the limit with which it began
+    sweep(toy, {"small": small, "usual": usual}, seeds=1)
+    cells = load_plan(Path("s")).cells
+    assert [cell.resolved.experiment.aggregation.max_cache_mb for cell in cells] == [5, 1000]
