@@ -115,7 +115,7 @@ class Stopping:
         needs_accuracy = self._table.target_accuracy is not None and not is_mean(evaluation.worker)
         if needs_accuracy and "accuracy" not in metrics:
             return (
-                "experiment.target_accuracy has no effect, because evaluations do not measure "
+                "experiment.target_accuracy cannot apply, because evaluations do not measure "
                 f"accuracy, only {', '.join(sorted(evaluation.metrics)) or 'nothing'}"
             )
         return None

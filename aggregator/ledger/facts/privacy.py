@@ -121,13 +121,13 @@ def caveats(ledger: LedgerReader) -> list[str]:
             f"{failed} trainings failed, and the run went on without them: if a training failed "
             "because of the client's data, these data affect which clients train, and when"
         )
-    late = ledger.count("versions WHERE closed_by = 'deadline'")
+    late = ledger.count("versions WHERE closed_by IN ('deadline', 'absences')")
     dropouts = ledger.count("dropouts")
     if late or dropouts:
         found.append(
-            f"the deadline closed {late} versions, and {dropouts} turns were not answered in time: "
-            "if the duration of a training depends on the client's data, these data affect which "
-            "clients train, and when"
+            f"the deadline or absent clients closed {late} versions, and {dropouts} turns were not "
+            "answered in time: if the duration of a training depends on the client's data, these "
+            "data affect which clients train, and when"
         )
     clipped = ("too_long", "not_finite", "too_many_examples")
     if refused := sum(n for reason, n in sums.rejected(ledger).items() if reason in clipped):

@@ -133,7 +133,7 @@ def _of_ledger(now: Facts, federation: str) -> Iterator[core.Metric]:
     if now.version >= 0:
         yield _gauge("global_version", "The newest version of the model.", now.version)
     yield _counters("versions", "Versions, by the reason for closing the buffer.", "closed_by",
-                    {"quorum": 0, "deadline": 0} | now.closed_by)  # fmt: skip
+                    {"quorum": 0, "deadline": 0, "absences": 0} | now.closed_by)  # fmt: skip
     yield _counter("updates_counted", "Updates that were counted in a version.", now.counted)
     # List all reasons at once, because Prometheus's rates leave out a new counter's first value.
     yield _counters("updates_rejected", "Messages rejected.", "reason",
