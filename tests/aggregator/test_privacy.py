@@ -280,7 +280,7 @@ def test_what_may_have_broken_it_is_said_beside_epsilon(tmp_path: Path) -> None:
     assert found["adjacency"] == ADJACENCY
     assert [c.split(" and")[0] for c in found["caveats"][1:]] == [
         "1 trainings failed,",
-        "closed 1 versions,",
+        "the deadline or absent clients closed 1 versions,",
     ]
     # And a person sees them
     console = Console(file=StringIO(), width=300)
