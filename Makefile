@@ -24,6 +24,8 @@ SECONDS ?= 60
 # The number of tests that run at the same time. Tests wait for half of their time, so four tests keep
 # two cores busy. With 0, tests run one after the other.
 PARALLEL ?= 4
+# A version such as 4.2: the tests use this RabbitMQ from conda-forge, even if another is installed.
+RABBITMQ ?=
 # For the chaos tests: the number of faults, and a seed that repeats the same faults.
 FAULTS ?= 100
 SEED ?=
@@ -44,8 +46,8 @@ endif
 
 # pytest ENVIRONMENT: runs the tests with a RabbitMQ server. Idle threads of OpenMP and OpenBLAS sleep,
 # because their spinning would slow down the other tests.
-pytest = variables=$$(scripts/provide-rabbitmq) && env $$variables TMPDIR=$$(scripts/quick-folder) \
-  OMP_WAIT_POLICY=passive OPENBLAS_THREAD_TIMEOUT=4 $(1)/bin/pytest -n $(PARALLEL) --dist worksteal
+pytest = scripts/provide-rabbitmq env TMPDIR="$$(scripts/quick-folder)" OMP_WAIT_POLICY=passive \
+  OPENBLAS_THREAD_TIMEOUT=4 $(1)/bin/pytest -n $(PARALLEL) --dist worksteal --left-out
 WITH_THOROUGH := -m 'not (compose or cluster or nightly)'
 
 .DEFAULT_GOAL := help
@@ -62,7 +64,6 @@ test: $(DEV) ## Test every part briefly (five minutes; TESTS=tests/broker: this 
 	@scripts/provide-chromium
 ifeq ($(origin TESTS),file)
 	@$(call pytest,$(VENV)) --quick -q -r fE --disable-warnings $(TESTS) $(ARGS)
-	@echo "Left out: long tests, and those that need PyTorch or Flower. 'make test-all' runs them."
 else
 	@$(call pytest,$(VENV)) $(TESTS) $(ARGS)
 endif
@@ -85,9 +86,8 @@ test-nightly: ## Run the tests that take several minutes each (pytest.mark.night
 test-fast: $(DEV) ## Run the tests that need neither a server nor TensorFlow
 	@$(BIN)/pytest -n $(PARALLEL) --fast $(TESTS) $(ARGS)
 
-test-brokers: $(DEV) ## Test with several versions of RabbitMQ (hours; VERSIONS="own 3.13 4.3" SUITES="broker … chaos")
-	@environment=$$(scripts/provide-rabbitmq) && env $$environment VERSIONS="$(VERSIONS)" SUITES="$(SUITES)" \
-	  FAULTS=$(FAULTS) SEED=$(SEED) ARGS="$(ARGS)" scripts/test-brokers
+test-brokers: $(DEV) broker ## Test with several versions of RabbitMQ (hours; VERSIONS="own 3.13 4.3" SUITES="broker … chaos")
+	@VERSIONS="$(VERSIONS)" SUITES="$(SUITES)" FAULTS=$(FAULTS) SEED=$(SEED) ARGS="$(ARGS)" scripts/test-brokers
 
 test-oldest: $(DEV) ## Test with the oldest packages that pyproject.toml allows
 	@scripts/test-oldest $(ARGS)
@@ -109,8 +109,8 @@ oracle-torch: $(EXTRAS)/installed.stamp ## Compare random PyTorch programs with 
 	@$(EXTRAS)/bin/python -m tests.worker.oracle.plain_loop \
 	  $(if $(SEED),--first $(SEED) --count 1,--count $(or $(N),500)) $(ARGS)
 
-chaos-processes: $(DEV) ## Kill, pause and disconnect real processes on RabbitMQ (FAULTS=100 SEED=7)
-	@environment=$$(scripts/provide-rabbitmq) && env $$environment FLUFFLE_CHAOS_FAULTS=$(FAULTS) \
+chaos-processes: $(DEV) broker ## Kill, pause and disconnect real processes on RabbitMQ (FAULTS=100 SEED=7)
+	@scripts/provide-rabbitmq env FLUFFLE_CHAOS_FAULTS=$(FAULTS) \
 	  FLUFFLE_CHAOS_SEED=$(or $(SEED),$$RANDOM) $(BIN)/pytest -s tests/chaos/processes -m rabbitmq $(ARGS)
 
 lint: $(DEV) ## Check style, types and imports
@@ -129,7 +129,8 @@ format: $(DEV) ## Format the code
 	@$(BIN)/ruff check --fix-only -q . && $(BIN)/ruff format .
 
 bench: $(DEV) broker ## Measure README's figures, speed and memory (about an hour; BENCHMARKS=trainer: only this one)
-	@for script in $(BENCHMARKS:%=benchmarks/%/measure.py); do echo "== $$script"; $(BIN)/python $$script || exit 1; done
+	@for script in $(BENCHMARKS:%=benchmarks/%/measure.py); do echo "== $$script"; \
+	  scripts/provide-rabbitmq $(BIN)/python $$script || exit 1; done
 
 bench-peers: $(DEV) $(EXTRAS)/installed.stamp ## Compare Fluffle's simulation with other programs (twenty minutes; downloads 7 GB)
 	@$(BIN)/python benchmarks/peers/measure.py $(ARGS)

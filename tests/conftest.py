@@ -19,7 +19,8 @@ from fluffle.base.errors import UserError
 from fluffle.broker.admin.node import find_server
 from fluffle.worker.engines import onednn
 from fluffle.worker.engines.lean_import import lean
-from tests import command_tree, selection  # noqa: F401
+from tests import command_tree, left_out, selection  # noqa: F401
+from tests.left_out import Lack
 from tests.node import Node
 
 # Tests must not fail because the machine is busy.
@@ -36,6 +37,7 @@ CONTAINER = "FLUFFLE_TEST_BROKER"
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(selection)
+    pluginmanager.register(left_out)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -209,15 +211,14 @@ def pytest_pyfunc_call() -> Generator[None, object, object]:
 
 
 def _skip_without_a_server() -> Generator[None, object, object]:
-    """Skip a test that needs RabbitMQ if the machine has no server. In CI, it fails."""
+    """Skip a test that needs RabbitMQ if the machine has no server."""
     try:
         return (yield)
     except UserError:
         try:
             find_server()
-        except UserError as error:
-            if not os.environ.get("CI"):
-                pytest.skip(str(error))
+        except UserError:
+            pytest.skip(Lack.RABBITMQ)
         raise
 
 

@@ -15,8 +15,9 @@ import pytest
 import yaml
 
 from tests.docs import ROOT
+from tests.left_out import Lack
 
-pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl builds the base")
+pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason=Lack.TOOLS)
 
 CHART = ROOT / "deploy" / "helm"
 OTHERS = {
@@ -113,7 +114,7 @@ def helm_template(values: Mapping[str, Any]) -> subprocess.CompletedProcess[str]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
 
 
-@pytest.mark.skipif(shutil.which("helm") is None, reason="Helm is not installed")
+@pytest.mark.skipif(shutil.which("helm") is None, reason=Lack.TOOLS)
 def test_helm_itself_makes_the_same_of_it_and_refuses_values_that_it_does_not_know(
     chart: Any,
 ) -> None:

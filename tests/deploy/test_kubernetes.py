@@ -20,10 +20,11 @@ from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment
 from fluffle.worker.tasks.registry import TASKS
 from tests.docs import ROOT
+from tests.left_out import Lack
 from tests.marks import deeper
 
 kubernetes_validate = pytest.importorskip("kubernetes_validate")
-pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl builds them")
+pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason=Lack.TOOLS)
 
 KUBERNETES = ROOT / "deploy" / "kubernetes"
 OVERLAYS = sorted(path.name for path in (KUBERNETES / "overlays").iterdir())

@@ -29,11 +29,12 @@ from fluffle.schemas.codec import MAX_TENSORS
 from fluffle.schemas.messages import resident_update_id
 from tests.aggregator.scripted import Federation
 from tests.aggregator.scripted_sites import SiteFederation
+from tests.left_out import Lack
 
 RULES = Path(__file__).parents[2] / "monitoring/alerts.yml"
 SITES = ["north", "south", "west"]
 
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool here")
+needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason=Lack.TOOLS)
 
 
 class Prometheus:

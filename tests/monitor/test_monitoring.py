@@ -23,6 +23,7 @@ from fluffle.monitor.metrics import EvaluatorMetrics, WorkerMetrics, new_registr
 from fluffle.monitor.probes import served
 from fluffle.schemas import ClientUpdate, Evaluation
 from tests.aggregator.test_service import clients
+from tests.left_out import Lack
 from tests.monitor.test_metrics import measured, naughty, scrape
 from tests.node import Node
 
@@ -188,10 +189,7 @@ def test_grafana_finds_the_dashboard_and_every_panel_its_data_source() -> None:
     assert {COMPOSE[name]["profiles"][0] for name in ("prometheus", "grafana")} == {"monitoring"}
 
 
-needs_promtool = pytest.mark.skipif(
-    shutil.which("promtool") is None,
-    reason="no promtool here: apt-get install prometheus brings it",
-)
+needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason=Lack.TOOLS)
 
 
 def promtool(*words: object) -> subprocess.CompletedProcess[str]:

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 
 import pytest
 
+from tests.left_out import Lack
+
 _FIRST, _SECOND = "a", "b"
 #: Host -> its switch, and the end of its address.
 _HOSTS = {"1": (_FIRST, 1), "2": (_FIRST, 2), "3": (_SECOND, 3), "apart": (_SECOND, 4)}
@@ -28,7 +30,7 @@ class Switches:
         self._net = f"198.18.{secrets.randbelow(256)}"
         self._made: list[str] = []
         if os.geteuid() != 0:
-            pytest.skip("network namespaces are root's")
+            pytest.skip(Lack.ROOT)
         try:
             self._make()
         except (OSError, subprocess.CalledProcessError) as error:
