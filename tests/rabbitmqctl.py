@@ -15,11 +15,12 @@ import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
-#: Erlang's own way to load what the archive ``rabbitmqctl`` has.
+#: Erlang's own way to load what the archive ``rabbitmqctl`` has. In newer releases, each
+#: application has its own folder there.
 _START = """
 . "$0/rabbitmq-env"
 _rmq_env_set_erl_libs
-exec erl +B -noshell -hidden -pa "$1" -eval "$2" -extra "$ESCRIPT_DIR/rabbitmqctl"
+exec erl +B -noshell -hidden -pa "$1" "$1"/*/ebin -eval "$2" -extra "$ESCRIPT_DIR/rabbitmqctl"
 """
 #: Elixir: a connection is a command. Its arguments and its input come, its exit code and its output
 #: go. The machine ends with the process that holds its stdin.
