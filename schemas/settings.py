@@ -139,8 +139,8 @@ class AdmissionTable(Table):
     #: updates in the last 20 versions. 0: no limit.
     examples_factor: Annotated[NonNegative, MayChange()] = 1000.0
     #: The largest length of an update, as a multiple of the usual length of comparable updates
-    #: (docs/security.md). Longer updates are rejected with the reason ``too_long``. An update that
-    #: is shorter than a tenth of the model's length is never too long. 0: no limit.
+    #: (docs/security.md). Longer updates are rejected with the reason ``too_long``. A change of
+    #: less than a tenth of the weights' own length is never too long. 0: no limit.
     norm_factor: Annotated[NonNegative, MayChange()] = 100.0
 
 

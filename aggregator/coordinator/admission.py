@@ -124,7 +124,7 @@ class UpdateAdmission:
         )
         #: For each site, the newest base version of its counted updates.
         self.residents = dict(checkpoint.residents)
-        self.recent = Recent(experiment.admission, checkpoint.recent, checkpoint.firsts)
+        self.recent = Recent(experiment.admission, sends, checkpoint.recent, checkpoint.firsts)
         # The order of arrival must not decide in a deterministic cohort, nor under [privacy].
         self._compares_in_buffer = not (experiment.aggregation.deterministic or experiment.privacy)
         for record in checkpoint.buffered if self._compares_in_buffer else ():
@@ -167,7 +167,7 @@ class UpdateAdmission:
         if self._compares_in_buffer:
             self.recent.note(record)
         is_site = not update.client.isdecimal()
-        if self.recent.too_long(record, update.tensors, model):
+        if self.recent.too_long(record, model):
             if is_site:
                 self._too_long[update.client] += 1
             return "too_long"
@@ -184,7 +184,7 @@ class UpdateAdmission:
         if not self._measures or len(clients) != 1 or update.client in clients:
             return None
         for record in buffer.records:
-            if self.recent.too_long(record, update.tensors, buffer.model):
+            if self.recent.too_long(record, buffer.model):
                 return record.client
         return None
 

@@ -1,6 +1,8 @@
 """Finds updates that are far longer than comparable ones, so that none replaces the model.
 
-Each group of tensors may be ``admission.norm_factor`` times as long as the larger of:
+Each group of tensors may be ``admission.norm_factor`` times as long as expected, or a tenth as long
+as the model's own values. Only lengths are compared, so no verdict depends on their unit. The
+expected length is the larger of:
 
 - the median of the updates in the last ``VERSIONS`` versions;
 - the median of the other clients' first updates. Updates shrink as a model converges, but not
@@ -34,12 +36,10 @@ VERSIONS = 20
 ENOUGH = 10
 #: The number of clients whose first updates are kept.
 FIRSTS = 20
-#: Until there are enough updates, no group may exceed this factor times (the model's length + the
-#: square root of the group's number of values).
-_AT_FIRST = 1e6
-#: A group of tensors is always accepted if its length is below this factor times (the model's
-#: length + the square root of the group's number of values). The median length may be almost 0, so
-#: it could not be the only limit.
+#: Until there are enough updates, no group may be this many times as long as the model's values.
+_AT_FIRST = 1e9
+#: This part of the length of the model's values is always accepted. Near an optimum, most updates
+#: are almost 0, and an honest one can be any multiple of them.
 _ALWAYS = 0.1
 #: The name of the numbers of examples. No group of tensors can have this name.
 _EXAMPLES = "/examples"
@@ -55,13 +55,15 @@ class Recent:
     def __init__(
         self,
         table: AdmissionTable,
+        sends: str,
         versions: Iterable[Sequence[UpdateRecord]] = (),
         firsts: Iterable[UpdateRecord] = (),
     ) -> None:
-        """versions: the updates of each version, oldest version first. firsts: the first updates of
-        the first clients.
+        """sends: "delta" or "weights". versions: the updates of each version, oldest version first.
+        firsts: the first updates of the first clients.
         """
         self._table = table
+        self._sends = sends
         #: For each version: the numbers of examples (``_EXAMPLES``) and the norms of each group.
         self._versions: deque[dict[str, Sum]] = deque(maxlen=VERSIONS)
         self._clients: deque[set[str]] = deque(maxlen=VERSIONS)
@@ -103,43 +105,52 @@ class Recent:
         """
         return self._length(model) + sum(norms.values()) < LIMIT / 2
 
-    def too_long(self, update: UpdateRecord, tensors: Tensors, model: Tensors) -> bool:
-        """Returns whether a group of the update's tensors is far longer than in comparable updates.
-
-        tensors: only their sizes are read.
-        """
+    def too_long(self, update: UpdateRecord, model: Tensors) -> bool:
+        """Returns whether a group of the update's tensors is far longer than expected."""
         for group, norm in update.norms.items():
-            scale = self._scale(group, tensors, model)
-            if norm <= _ALWAYS * scale:
-                continue
-            usual = self._usual_length(update, group)
-            limit = inf if usual is None else self._table.norm_factor * usual
-            if not self._has_enough(group):
-                limit = min(limit, _AT_FIRST * scale)
-            if not norm <= limit:
+            scale = self._scale(group, model)
+            if not (norm <= _ALWAYS * scale or norm <= self._limit(update, group, scale)):
                 return True
         return False
 
-    def _usual_length(self, update: UpdateRecord, group: str) -> float | None:
+    def _limit(self, update: UpdateRecord, group: str, scale: float) -> float:
+        limit = self._table.norm_factor * self._expected_length(update, group)
+        if self._has_values(group):
+            limit *= sqrt(1 + update.staleness)
+        if self._has_enough(group) and (limit or scale):
+            return limit
+        # Weights of 0 have no unit, and neither have updates of 0. Only a divergence shows then.
+        return min(limit or inf, _AT_FIRST * (scale or 1.0))
+
+    def _expected_length(self, update: UpdateRecord, group: str) -> float:
+        """Returns infinity if there is nothing to compare."""
         has_enough = self._has_enough(group)
         recent = self._median(group)
-        firsts = [
-            comparable_length(first.norms[group], first.examples, update.examples)
-            for client, first in self._firsts.items()
-            if client != update.client and first.norms.get(group)
-        ]
-        if not firsts:
-            return recent if has_enough else None
-        # Of two others, one may be broken in either direction. The doubt is for the update.
-        at_first = median_high(firsts)
+        others = [first for client, first in self._firsts.items() if client != update.client]
+        at_first = _usual_length(others, group, update.examples)
+        if self._has_values(group):
+            fresh = [first for first in others if not first.staleness]
+            at_first = max(at_first, _usual_length(fresh, group, update.examples))
+        if not at_first:
+            return recent if has_enough else inf
         if has_enough and any(update.client in clients for clients in self._clients):
             at_first = min(at_first, float(self._column(group).max()))
         return max(at_first, recent)
 
-    def _scale(self, group: str, tensors: Tensors, model: Tensors) -> float:
+    def _has_values(self, group: str) -> bool:
+        """Returns whether clients send this group's values, and not deltas. Values are measured
+        from the present model. So a stale update is long if the model has gone far, and short if
+        the model has gone the same way.
+        """
+        return group == "non_trainable" or (group == "trainable" and self._sends == "weights")
+
+    def _scale(self, group: str, model: Tensors) -> float:
+        """Returns the length of the model's values in this group. Running variances have another
+        unit than weights. A strategy's extras have only the whole model to go by.
+        """
         if group not in self._scales:
-            size = sum(a.size for k, a in (tensors | model).items() if k.startswith(f"{group}/"))
-            self._scales[group] = self._length(model) + sqrt(size)
+            own = {key: array for key, array in model.items() if key.startswith(f"{group}/")}
+            self._scales[group] = length_of(own or model)
         return self._scales[group]
 
     def _length(self, model: Tensors) -> float:
@@ -164,6 +175,17 @@ class Recent:
 def comparable_length(length: float, examples: float, other_examples: float) -> float:
     """Returns what a client's length suggests for another client. More examples mean more steps."""
     return length * sqrt(max(1.0, other_examples / examples))
+
+
+def _usual_length(updates: Iterable[UpdateRecord], group: str, examples: int) -> float:
+    """Returns the length that these updates suggest for so many examples; 0 if none has one."""
+    lengths = [
+        comparable_length(update.norms[group], update.examples, examples)
+        for update in updates
+        if update.norms.get(group)
+    ]
+    # Of two, one may be broken in either direction. The doubt is for the new update.
+    return median_high(lengths or [0.0])
 
 
 def _columns(folds: Sequence[UpdateRecord]) -> dict[str, Sum]:

@@ -49,7 +49,7 @@ NOT_SAVED = {
     "Selector": "_absent _admits_all _arrival _clients _duration _seed selection",
     "UpdateAdmission": """rules _any_extras _widens _takes_submodels _measures _compares_in_buffer
         _too_long""",
-    "Recent": "_table _medians _scales",
+    "Recent": "_table _sends _medians _scales",
     "Pacing": "_allowance _experiment",
     "Stopping": "_table",
     "Timers": "hold_s _experiment",
