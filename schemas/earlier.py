@@ -34,7 +34,7 @@ def of_earlier(document: Mapping[str, Any]) -> Mapping[str, Any]:
         return document
     strategy = table.get("strategy")
     if strategy == "balanced":
-        return {**document, "aggregation": {"formula": 1, **table}}
+        return {**document, "aggregation": {"formula": 1, "running_statistics": "all", **table}}
     if _OF_FIRST not in table:
         return document
     rules: dict[str, Any] = {}

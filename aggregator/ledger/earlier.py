@@ -41,8 +41,9 @@ def aggregation_as_begun(
         return earlier.model_validate({**keys, "strategy": before.strategy})
     if before.strategy != table.strategy:
         return table
-    if isinstance(before, BalancedParameters) and "formula" not in table.model_fields_set:
-        table = table.model_copy(update={"formula": before.formula})
+    if isinstance(before, BalancedParameters):
+        kept = {"formula", "running_statistics"} - table.model_fields_set
+        table = table.model_copy(update=before.model_dump(include=kept))
     had_default_limit = isinstance(before, BalancedParameters) and before.max_cache_mb == CACHE_MB
     if had_default_limit and "max_cache_mb" not in table.model_fields_set:
         table = table.model_copy(update={"max_cache_mb": CACHE_MB})  # as until 0.5.0

@@ -18,7 +18,11 @@ wherever rounds are. A swing turns the path by more than a right angle in T vers
 that turns less gets more: gain = sqrt(1 + W) + 2 cos^3 of this angle. The deltas of waiting clients
 have random ages, which damps a swing.
 
-Values that are not trained (batch-norm statistics) are averaged with the weights p_i.
+Values that are not trained (batch-norm statistics) are averaged with the weights p_i f_i, where
+f_i = 1 / (1 + (|x - x_base| / |Delta_i|)^8). With p_i alone, a client that has left keeps the
+statistics of long-gone weights in the model. With the buffer alone, the model has those of the fast
+clients' inputs.
+
 benchmarks/defaults compares the strategy with synchronous rounds.
 """
 
@@ -56,8 +60,7 @@ FEW_CLIENTS = 48
 LESS_SPACE = "With a low aggregation.max_cache_mb, a new run remembers no updates"
 
 
-def _next_version(state: State, waiting: int) -> State:
-    memory = Memory(state)
+def _next_version(memory: Memory, waiting: int) -> State:
     if not memory.counting:  # only sites that have left have answered
         return memory.moved_by([])
     delay = _delay(memory)
@@ -110,6 +113,8 @@ class Balanced(Plain):
     #: Makes the versions of a run whose deltas cannot be remembered.
     otherwise: Strategy
     formula: Literal[1, 2] = 2
+    #: Whether running statistics have the factor f_i.
+    fades: bool = True
     #: None: all deltas are in memory.
     disk: Disk | None = None
 
@@ -172,9 +177,9 @@ class Balanced(Plain):
         if not remembers(state):
             return self.otherwise.step(state)
         if self.formula == 1:
-            return first_formula(state)
+            return first_formula(state, self.fades)
         # Sites are in both numbers, so a replay has the same difference, whoever has joined.
-        return _next_version(state, waiting=self.clients - self.training)
+        return _next_version(Memory(state, self.fades), waiting=self.clients - self.training)
 
 
 def remembers(state: State) -> bool:
@@ -227,6 +232,10 @@ class BalancedParameters(PacedKeys):
     #: 1 is the formula of release 0.4.0, with which a model of 20 to 200 clients can swing. A run
     #: keeps the formula with which it began.
     formula: Literal[1, 2] = 2
+    #: Which clients' running statistics, as of batch normalisation, the model gets. fresh: those
+    #: that still fit its weights. all: outdated ones too, as until release 0.5.0. A run keeps the
+    #: value with which it began.
+    running_statistics: Literal["fresh", "all"] = "fresh"
 
     def model_post_init(self, context: Any, /) -> None:
         """A stored experiment must show whether the user has set the limit."""
@@ -239,4 +248,6 @@ class BalancedParameters(PacedKeys):
             return FedOpt(Sgd(1.0), "examples", constant)
         most = None if self.max_cache_mb is None else round(MB * self.max_cache_mb)
         paced = self.paced(experiment)
-        return Balanced(experiment.everybody, experiment.in_flight, most, paced, self.formula)
+        fades = self.running_statistics == "fresh"
+        clients = experiment.everybody
+        return Balanced(clients, experiment.in_flight, most, paced, self.formula, fades)

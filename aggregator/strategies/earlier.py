@@ -79,16 +79,16 @@ def _timing(last: LastDelta) -> _Timing:
     return _Timing(*last.facts.timing)
 
 
-def first_formula(state: State) -> State:
+def first_formula(state: State, fades: bool) -> State:
     """Returns the state of the next version."""
-    return _Step(state).following()
+    return _Step(state, fades).following()
 
 
 class _Step(Memory):
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, fades: bool) -> None:
         schedule = _Schedule(*state[LIMITS].tolist())
         self._schedule = replace(schedule, version=schedule.version + 1)
-        super().__init__(state)
+        super().__init__(state, fades)
         self.forget(self._silent())
 
     def following(self) -> State:

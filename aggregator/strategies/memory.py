@@ -27,7 +27,7 @@ from fluffle.aggregator.strategies.last_deltas import (
 )
 from fluffle.aggregator.strategies.operations import is_non_trainable, server_step
 from fluffle.aggregator.strategies.optimizers import Sgd
-from fluffle.aggregator.strategies.trajectory import Trajectory, part_ahead, sample
+from fluffle.aggregator.strategies.trajectory import Trajectory, dot, part_ahead, sample
 from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array
 
@@ -43,7 +43,9 @@ Terms = list[tuple[float, Tensors]]
 class Memory:
     """The clients' last deltas between the closing of a buffer and the next version."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, fades: bool) -> None:
+        """fades: whether outdated running statistics lose their weight."""
+        self._fades = fades
         self._state = dict(state)
         gone = take_gone(self._state)
         self.training = float(state[LIMITS][0])
@@ -147,9 +149,23 @@ class Memory:
     def _value_shares(self) -> Terms:
         """Returns the terms for the values that are not trained."""
         known = [last for last in self.counting.values() if last.tensors]
-        total = math.fsum(last.facts.examples for last in known)
-        shares = [(last.facts.examples / total, last.tensors) for last in known]
+        terms = [(last.facts.examples * self._freshness(last), last.tensors) for last in known]
+        total = math.fsum(weight for weight, _ in terms)
+        shares = [(weight / total, tensors) for weight, tensors in terms if weight]
         return shares or [(1.0, self._model)]
+
+    def _freshness(self, last: LastDelta) -> float:
+        """Returns f_i. Running statistics describe the weights along the client's training, and are
+        wrong for a model that has gone further than this training went.
+        """
+        way = self.trajectory.points[-1] - last.base
+        gone = dot(way, way)
+        if not (gone and self._fades):
+            return 1.0
+        trained = last.facts.length * last.facts.length
+        ratio = gone / trained if trained else math.inf
+        squared = ratio * ratio  # pow() may round differently on another machine
+        return 1 / (1 + squared * squared)
 
 
 def _sum(terms: Iterable[tuple[float, Tensors]], key: str, part: slice) -> Sum:

@@ -208,17 +208,40 @@ def test_a_run_that_cannot_remember_has_the_formula_of_paced(clients, training, 
     assert np.array_equal(weights(ours), weights(theirs))
 
 
-def test_statistics_are_averaged_by_examples_also_with_clients_outside_the_buffer():
-    def with_mean(client, mean, examples):
-        one = update(client, 0, examples)
-        one.tensors["non_trainable/0"] = np.array([mean], np.float32)
-        return one
+def with_mean(client, mean, examples, delta=0):
+    one = update(client, delta, examples)
+    one.tensors["non_trainable/0"] = np.array([mean], np.float32)
+    return one
 
+
+def test_statistics_are_averaged_by_examples_also_with_clients_outside_the_buffer():
     strategy = balanced(2)
     state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
     state = step(strategy, state, with_mean("slow", 10, 90), with_mean("fast", 0, 10))
     state = step(strategy, state, with_mean("fast", 20, 10))
     assert model_of(state)["non_trainable/0"] == pytest.approx([11])
+
+
+@pytest.mark.parametrize("is_in_buffer", [False, True], ids=["remembered", "very stale"])
+@pytest.mark.parametrize(("fades", "mean"), [(False, 55), (True, 10)])
+def test_statistics_of_long_gone_weights_do_not_count(is_in_buffer, fades, mean):
+    strategy = Balanced(2, 2, MB, Paced(2, 3), fades=fades)
+    state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
+    old, new = with_mean("slow", 100, 10, delta=1), with_mean("fast", 10, 10, delta=1)
+    state = step(strategy, state, new) if is_in_buffer else step(strategy, state, old, new)
+    for _ in range(40):
+        state = step(strategy, state, new)
+    if is_in_buffer:
+        state = step(strategy, strategy.accept(dict(state), old, 41), new)
+    assert model_of(state)["non_trainable/0"] == pytest.approx([mean], abs=0.01)
+
+
+def test_statistics_stay_if_all_belong_to_other_weights():
+    strategy = balanced(2)
+    state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
+    state = step(strategy, state, with_mean("a", 7, 10, delta=1))
+    state = step(strategy, state, with_mean("a", 100, 10, delta=0), staleness=1)
+    assert model_of(state)["non_trainable/0"] == [7]
 
 
 def test_a_removed_site_is_forgotten_after_a_restart_and_in_a_replay(tmp_path):

@@ -501,7 +501,14 @@ def balanced(table, model, buffer, memory):
         terms.append((c * ahead(new), new))
         if old := earlier.get(new["client"]):
             terms.append((-c * ahead(old), old))
-    return moved(table, model, list(last.values()), terms)
+
+    def fresh(u):
+        length = math.hypot(*(d for key in keys for d in u["sent"][key]))
+        fades = table.get("running_statistics") == "fresh"
+        return 1 / (1 + (math.dist(x, u["base"]) / length) ** 8) if fades else 1
+
+    weighted = [{**u, "examples": u["examples"] * fresh(u)} for u in last.values()]
+    return moved(table, model, weighted, terms)
 
 
 def balanced_of_0_4(table, model, buffer, memory):
@@ -782,6 +789,8 @@ def main():
     story("paced", {"strategy": "paced"}, [*BUFFERS, *BUFFERS, *BUFFERS, [20, 1, 2], *BUFFERS])
     story("balanced", {"strategy": "balanced"}, BUFFERS * 4)
     story("balanced-2", {"strategy": "balanced", "formula": 2}, BUFFERS * 2)
+    fading = {"strategy": "balanced", "formula": 2, "running_statistics": "fresh"}
+    story("balanced-fresh", fading, BUFFERS * 2)
     story("ringmaster", table, THRESHOLD)
     story("rennala", {"strategy": "rennala", "server_learning_rate": 0.5}, IGNORED)
     for name, parameters in {"ca2fl": fresh, "ca2fl-stale": half}.items():
