@@ -603,7 +603,9 @@ class Coordinator:
     def _advance(self, now: float) -> Iterator[Effect]:
         """Make versions and issue turns, until the run must wait."""
         self.wait = None
-        while self.wait is None and self.phase == "running" and not self.buffer.awaits_masks:
+        if self.buffer.awaits_masks:
+            return
+        while self.wait is None and self.phase == "running":
             # Decide before turns are issued, so that new turns can train for the next version.
             hope: Outlook = "answers" if self.experiment.task.clients else "complete"
             decision = self._decide(hope, now)
@@ -617,6 +619,8 @@ class Coordinator:
                 if (outlook := self._outlook()) != hope:
                     decision = self._decide(outlook, now)
             yield from self._follow(decision, now)
+            if isinstance(decision, Close) and self._secure:
+                return  # the helper's answer makes the version
 
     def _decide(self, pool: Outlook, now: float) -> Close | Abort | Wait:
         held = self.buffer.held

@@ -130,12 +130,12 @@ class Site:
 def test_the_reports_of_one_training_have_one_line_in_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for pause in ("LONG_S", "OFTEN_S"):
-        monkeypatch.setattr(f"fluffle.worker.site.reports.{pause}", 0.001)
+    monkeypatch.setattr("fluffle.worker.site.reports.LONG_S", 1.0)  # the download begins before
+    monkeypatch.setattr("fluffle.worker.site.reports.OFTEN_S", 0.001)
     site = Site(tmp_path)
     with Reports(site.gate, "lab", threading.Event(), lambda: None).during(RUN, 0):
         begin(Stretch.DOWNLOAD)
-        assert site.leader.receive(0.05) is None
+        assert site.leader.receive(1.1) is None
         begin(Stretch.TRAINING)
         events = [site.leader.receive(20.0).envelope.message() for _ in range(3)]
     assert {(event.kind, event.client) for event in events} == {("training", "lab")}
