@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import pytest
-from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from fluffle.aggregator.coordinator.buffer import Buffer
@@ -31,6 +31,9 @@ STEPS: tuple[Step, ...] = (
     *("send", "send", "send", "nobody", "lead", "lead", "help", "wait", "lead dies", "help dies"),
 )
 SCHEDULES = st.lists(st.sampled_from(STEPS), min_size=8, max_size=30)
+#: The leader dies after the deadline has closed a buffer without its quorum. Few drawn schedules
+#: have this, and only such a buffer could take more updates.
+REOPENING: list[Step] = ["send", "send", "send", "lead", "wait", "lead", "help", "lead dies"]
 #: A machine may be slow.
 BUSY: dict[str, Any] = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 #: So often everybody does what is due before a run has to be over.
@@ -98,6 +101,7 @@ def holds(steps: list[Step]) -> None:
 
 
 @given(SCHEDULES)
+@example(REOPENING)
 @settings(max_examples=int(os.environ.get("FLUFFLE_SCHEDULES", settings().max_examples)), **BUSY)
 def test_no_id_is_unmasked_twice_and_no_buffer_is_lost_whatever_happens(steps: list[Step]) -> None:
     holds(steps)
@@ -119,6 +123,5 @@ def test_a_bug_that_is_planted_is_found(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    once = settings(max_examples=300, phases=[Phase.generate], database=None, **BUSY)
     with pytest.raises(AssertionError):
-        once(given(SCHEDULES)(holds))()
+        holds(REOPENING)
