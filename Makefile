@@ -51,11 +51,13 @@ pytest = scripts/provide-rabbitmq env TMPDIR="$$(scripts/quick-folder)" OMP_WAIT
 WITH_THOROUGH := -m 'not (compose or cluster or nightly)'
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-thorough test-extras test-cards test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle oracle-torch lint fuzz fuzz-live format \
+.PHONY: help install run test test-thorough test-extras test-cards test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle oracle-torch lint fuzz fuzz-live format \
   bench bench-peers broker docs wheel images sbom lock clean
 
 help: ## List all commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
+
+install: $(DEV) $(EXTRAS)/installed.stamp ## Install both environments for development, and run nothing
 
 run: $(INSTALLED) ## Install Fluffle and train ten simulated clients (ARGS="--slots 2 …")
 	@$(BIN)/fluffle run experiments/mnist.toml $(ARGS)
@@ -78,9 +80,9 @@ test-extras: $(EXTRAS)/installed.stamp ## Test with Flower, PyTorch, scikit-lear
 test-cards: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in for CUDA and MPS (FLUFFLE_TORCH_STANDIN=FOLDER)
 	@scripts/test-cards $(EXTRAS)/bin/pytest $(ARGS)
 
-test-all: test test-thorough test-extras ## Run test, test-thorough and test-extras, as CI does
+test-all: test test-thorough test-extras ## Run test, test-thorough and test-extras
 
-test-nightly: ## Run the tests that take several minutes each (pytest.mark.nightly)
+test-nightly: ## Run the tests that take minutes each (half an hour)
 	@$(MAKE) test TESTS="$(TESTS)" ARGS="-m nightly $(ARGS)"
 
 test-fast: $(DEV) ## Run the tests that need neither a server nor TensorFlow

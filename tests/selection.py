@@ -1,25 +1,22 @@
-"""Which tests each of the commands ``make test…`` runs, and which skips CI refuses."""
+"""Which tests each of the commands ``make test…`` runs."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Generator
+import zlib
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
+from tests import record
 from tests.quick import SLOW, has_sample, is_quick
 
 #: The packages that only ``make test-extras`` installs.
-EXTRAS = "atheris|datasets|flwr|mlflow|peft|sklearn|tensorboard|torch|transformers|wandb"
-#: The words with which a skip's reason names a package or a program that CI installs.
-_INSTALLED_IN_CI = re.compile(
-    rf"\b({EXTRAS}|flower|pytorch|scikit-learn|the extra|helm|kubectl|promtool)\b", re.I
+EXTRAS = (
+    "atheris|datasets|flwr|lightning|mlflow|peft|sklearn|tensorboard|torch|torchmetrics|"
+    "transformers|wandb"
 )
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 def needs_extras(file: Path) -> bool:
@@ -33,12 +30,28 @@ def _is_slow(file: Path) -> bool:
     return bool(marks and re.search(rf"mark\.({'|'.join(SLOW)})\b", marks[1]))
 
 
+def _has_short_form(item: pytest.Item) -> bool:
+    return bool(item.get_closest_marker("hypothesis")) or "thorough" in item.fixturenames
+
+
+def _setting(item: pytest.Item) -> str:
+    """Returns what differs between runs of this test: its length, and the server's version."""
+    is_short = _has_short_form(item) and "thorough" in item.config.option.markexpr
+    server = os.environ.get("RABBITMQ", "") if item.get_closest_marker("rabbitmq") else ""
+    return f"{'short' if is_short else 'full'} {server}".strip()
+
+
+def _is_in_share(item: pytest.Item) -> bool:
+    number, shares = map(int, item.config.option.share.split("/"))
+    return zlib.crc32(item.nodeid.encode()) % shares == number - 1
+
+
 def _is_chosen(item: pytest.Item) -> bool:
     option = item.config.option
     marks = {mark.name for mark in item.iter_markers()}
     quick = is_quick(item.nodeid, marks)
     if option.longer:
-        return not quick or "hypothesis" in marks or "thorough" in item.fixturenames
+        return not quick or _has_short_form(item)
     if option.fast:
         return marks.isdisjoint(SLOW)
     return quick or not option.quick
@@ -50,8 +63,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--longer": "the tests that --quick leaves out or shortens",
         "--fast": f"tests without the marks {', '.join(SLOW)}",
         "--extras": f"files that need {EXTRAS}",
+        "--rest": "the tests that have not passed in an earlier stage of CI (tests/record.py)",
     }.items():
         parser.addoption(name, action="store_true", help=f"only {tests}")
+    parser.addoption("--share", default="1/1", help="only this share of the tests, such as 2/6")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -66,33 +81,20 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True if (option.quick or option.fast) and _is_slow(collection_path) else None
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    folder = os.environ.get(record.VARIABLE)
+    if folder and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(record.Recorder(folder))
+
+
 @pytest.hookimpl(trylast=True)  # after Hypothesis has marked its tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    config.hook.pytest_deselected(items=[item for item in items if not _is_chosen(item)])
-    items[:] = filter(_is_chosen, items)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(
-    collector: pytest.Collector,
-) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    return _refuse_skip((yield), collector)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(
-    item: pytest.Item,
-) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    return _refuse_skip((yield), item)
-
-
-def _refuse_skip(report: Report, node: pytest.Item | pytest.Collector) -> Report:
-    """With ``FLUFFLE_NO_SKIPS=1``, a test fails if it misses something that CI installs."""
-    if not os.environ.get("FLUFFLE_NO_SKIPS") or not isinstance(report.longrepr, tuple):
-        return report
-    _, _, reason = report.longrepr
-    runs_later = not node.config.option.extras and needs_extras(node.path)
-    if _INSTALLED_IN_CI.search(reason) and not runs_later:
-        report.outcome = "failed"
-        report.longrepr = f"FLUFFLE_NO_SKIPS is set, so this test must run. {reason}"
-    return report
+    done = record.passed() if config.option.rest else set()
+    chosen, others = [], []
+    for item in items:
+        setting = _setting(item)
+        item.user_properties.append((record.SETTING, setting))
+        is_due = _is_chosen(item) and _is_in_share(item) and (item.nodeid, setting) not in done
+        (chosen if is_due else others).append(item)
+    config.hook.pytest_deselected(items=others)
+    items[:] = chosen

@@ -1,52 +1,86 @@
-"""CI runs every test somewhere, and does not pass if a package or a program is missing."""
+"""CI runs every test somewhere, none twice, and does not pass if a skip is not in its list."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
-from tests import quick
+from tests import quick, record
 from tests.docs import ROOT
 
 #: In single quotes, so that this file itself does not count as one that needs the package.
 WITHOUT_TORCH = "sys.modules['torch'] = None; pytest.importorskip('torch')".replace("'", '"')
 
 
-def outcome(folder: Path, tests: str, *options: str, no_skips: str = "1") -> str:
-    """The last line that pytest prints for these tests."""
-    (folder / "test_it.py").write_text(f"import sys, pytest\n{tests}\n")
+def outcome(folder: Path, tests: str, *options: str, **variables: str) -> str:
+    """The last line that pytest prints for these tests. The folder also has the record."""
+    (folder / "test_it.py").write_text(f"import os, sys, pytest\n{tests}\n")
     plugins = ("-p", "tests.selection", "-p", "_hypothesis_pytestplugin")
     command = [sys.executable, "-m", "pytest", "-q", *plugins, *options]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "FLUFFLE_NO_SKIPS": no_skips}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), record.VARIABLE: str(folder), **variables}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # other plug-ins take seconds to import
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     return done.stdout.splitlines()[-1]
 
 
+def verdict(folder: Path, allowed: str = "") -> int:
+    (folder / "skips.toml").write_text(allowed)
+    return record.main(str(folder), folder / "skips.toml")
+
+
 @pytest.mark.parametrize(
-    ("tests", "failure"),
-    [(WITHOUT_TORCH, "1 error"), (f"def test_it(): {WITHOUT_TORCH}", "1 failed")],
-    ids=["file", "test"],
+    ("tests", "options"),
+    [
+        (WITHOUT_TORCH, ("-p", "xdist.plugin", "-n", "1")),
+        (f"def test_it(): {WITHOUT_TORCH}", ("--extras",)),
+        ("@pytest.mark.skipif(True, reason='any words')\ndef test_it(): ...", ()),
+    ],
+    ids=["file", "test", "mark"],
 )
-def test_a_missing_package_fails_where_it_should_be_installed(
-    tmp_path: Path, tests: str, failure: str
+def test_a_skip_fails_unless_it_is_listed_or_another_stage_runs_the_test(
+    tmp_path: Path, tests: str, options: tuple[str, ...]
 ) -> None:
-    assert "1 skipped" in outcome(tmp_path, tests)
-    assert failure in outcome(tmp_path, tests, "--extras")
+    assert "1 skipped" in outcome(tmp_path, tests, *options)
+    assert verdict(tmp_path) == 1
+    assert verdict(tmp_path, '"test_other.py" = "a reason"') == 1
+    assert verdict(tmp_path, '"test_it.py" = "a reason"') == 0
+    assert "1 passed" in outcome(tmp_path, "def test_it(): ...")
+    assert verdict(tmp_path) == 0
 
 
-def test_a_missing_program_fails_only_in_ci_and_other_skips_stay(tmp_path: Path) -> None:
+def test_a_later_stage_repeats_only_what_has_not_passed_in_the_same_setting(tmp_path: Path) -> None:
     tests = (
-        "@pytest.mark.skipif(True, reason='Helm is not installed')\n"
-        "def test_program(): ...\n"
-        "def test_machine(): pytest.skip('this machine has no IPv6')"
+        "@pytest.fixture\n"
+        "def thorough(): ...\n"
+        "def test_plain(): ...\n"
+        "def test_more_cases(thorough): ...\n"
+        "@pytest.mark.rabbitmq\n"
+        "def test_with_a_server(): ...\n"
+        "def test_with_root(): os.environ['RABBITMQ'] and pytest.skip('no root')"
     )
-    assert "1 skipped, 1 error" in outcome(tmp_path, tests)
-    assert "2 skipped" in outcome(tmp_path, tests, no_skips="")
+    assert "3 passed, 1 skipped" in outcome(tmp_path, tests, "-m", "not thorough", RABBITMQ="4.2")
+    assert "3 passed, 1 deselected" in outcome(tmp_path, tests, "--rest", RABBITMQ="")
+    assert outcome(tmp_path, tests, "--rest", RABBITMQ="").startswith("4 deselected")
+
+
+def test_the_shares_together_have_each_test_once(tmp_path: Path) -> None:
+    tests = "@pytest.mark.parametrize('n', range(12))\ndef test_it(n): ..."
+    for share in ("1/2", "2/2"):
+        assert "deselected" in outcome(tmp_path, tests, "--share", share)
+    ran = [one.test for one in record.outcomes(str(tmp_path))]
+    assert len(ran) == len(set(ran)) == 12
+
+
+@pytest.mark.parametrize("tests", tomllib.loads(record.ALLOWED.read_text()))
+def test_the_list_of_skips_names_what_exists(tests: str) -> None:
+    path, _, name = tests.partition("::")
+    assert (ROOT / path).exists()
+    assert not name or f"def {name.partition('[')[0]}(" in (ROOT / path).read_text()
 
 
 @pytest.mark.thorough

@@ -1,0 +1,22 @@
+name: Stages
+description: Runs stages of .ci/run as root, which some tests need for network namespaces.
+inputs:
+  python:
+    description: The version of Python.
+    required: true
+  stages:
+    description: The names of the stages. Without names, all stages run.
+runs:
+  using: composite
+  steps:
+    - uses: actions/setup-python@v6
+      with:
+        python-version: ${{ inputs.python }}
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        # The stage readme runs it as another user.
+        micromamba-binary-path: /usr/local/bin/micromamba
+        init-shell: none
+    # The machine has Chrome and its driver. Ubuntu's Chromium is a snap, which cannot see the tests' files.
+    - run: sudo env "PATH=$PATH" "PYTHON=$(command -v python)" .ci/run ${{ inputs.stages }}
+      shell: bash
