@@ -30,6 +30,8 @@ _SERVE = r"""
 options = [:binary, packet: 4, active: false, ip: {127, 0, 0, 1}]
 {:ok, listener} = :gen_tcp.listen(0, options)
 {:ok, port} = :inet.port(listener)
+# In newer releases, main ends the whole machine, and main1 is the command itself.
+main = if RabbitMQCtl.module_info(:exports)[:main1], do: :main1, else: :main
 serve = fn serve ->
   {:ok, caller} = :gen_tcp.accept(listener)
   {:ok, asked} = :gen_tcp.recv(caller, 0)
@@ -37,7 +39,7 @@ serve = fn serve ->
   {:ok, terminal} = StringIO.open(input)
   {pid, ref} = spawn_monitor(fn ->
     Process.group_leader(self(), terminal)
-    RabbitMQCtl.main(arguments)
+    apply(RabbitMQCtl, main, [arguments])
   end)
   code = receive do
     {:DOWN, ^ref, :process, ^pid, {:shutdown, code}} when is_integer(code) -> code
