@@ -16,6 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
+import fluffle as package
+
 ROOT = Path(__file__).parents[1]
 #: An argument that stands for the pid of the parent process, which the caller does not know.
 PARENT = "PARENT"
@@ -40,8 +42,9 @@ class Forked:
         here = (arguments, files, environment, os.getcwd())
         self._process = get_context("forkserver").Process(target=_become, args=here)
         ours = patch.object(forkserver, "connect_to_new_process", _SERVER.connect_to_new_process)
-        # The first process starts the server, which must find tests.warm.
-        with ours, patch.dict(os.environ, PYTHONPATH=str(ROOT)):
+        # The first process starts the server, which must find tests.warm and the same Fluffle.
+        path = os.pathsep.join([str(ROOT), str(Path(package.__file__).parents[1])])
+        with ours, patch.dict(os.environ, PYTHONPATH=path):
             self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
