@@ -149,6 +149,8 @@ class Leader:
         self._said_yardstick = ""
         self._said_lack = False
         self._resumed_from = coordinator.version
+        #: The sites whose report of lost versions is in the log.
+        self._said_loss: set[str] = set()
         self._senders = Senders(self._experiment, chain(*ledger.departures().values()))
         self._intake = Intake(port, self._senders, resumes=ledger.durable)
         #: How many updates may wait for the ledger.
@@ -312,6 +314,8 @@ class Leader:
         if site in self._experiment.residents:
             join_by_update(self.presence, site, message)
             self.presence.saw(site)
+            if message.run == self.coordinator.run:
+                self._hear_of_loss(site, envelope)
             if RATIONED in envelope.headers:
                 self.coordinator.pacing.ration()
         if isinstance(message, ClientUpdate):
@@ -356,11 +360,14 @@ class Leader:
             if self._task and event.worker in self._experiment.residents:
                 warn_if_unchecked(event, envelope.headers)
 
-    def _hear_of_loss(self, site: str, event: Envelope) -> None:
-        lost = event.headers.get(LOST_VERSION)
-        if site not in self._experiment.residents or not isinstance(lost, int):
+    def _hear_of_loss(self, site: str, envelope: Envelope) -> None:
+        lost = envelope.headers.get(LOST_VERSION)
+        if not isinstance(lost, int) or site in self._said_loss:
             return
-        if lost > self._resumed_from and self._senders.may_speak_for(site, event.user_id):
+        if site not in self._experiment.residents:
+            return
+        if lost > self._resumed_from and self._senders.may_speak_for(site, envelope.user_id):
+            self._said_loss.add(site)
             said = f"{site} reports that {loss_text(self._resumed_from, lost)}"
             _log.warning(said, extra={"kind": "lost versions", "every_s": _SAID_EVERY_S})
 

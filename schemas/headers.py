@@ -48,5 +48,6 @@ TRANSFER = "transfer"
 STILL = "still"
 #: With "joined": the site checks the run's task.
 CHECKS_TASK = "checks_task"
-#: With "joined": the newest version after ``RESUMED_FROM`` that the site had received.
+#: With "joined": the newest version after ``RESUMED_FROM`` that the site had received. The site's
+#: answers repeat it, because an event may be lost.
 LOST_VERSION = "lost_version"

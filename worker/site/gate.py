@@ -59,7 +59,7 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.auc_bins import AUC_BINS, AucBins
-from fluffle.schemas.headers import EVALUATION_FIELDS, FACTS, RATIONED
+from fluffle.schemas.headers import EVALUATION_FIELDS, FACTS, LOST_VERSION, RATIONED
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.site_metrics import site_of
@@ -445,7 +445,8 @@ class Gate:
         if isinstance(message, ClientUpdate):
             rho, leaving = self._judge_update(message)
             if leaving is not message:
-                envelope = Envelope.of(leaving)
+                lost = envelope.headers.get(LOST_VERSION)
+                envelope = Envelope.of(leaving, {LOST_VERSION: lost} if lost else None)
             approval = self.choice.approval if self.choice else None
             if self._policy.privacy is not None or (approval and approval.trainings):
                 envelope = replace(envelope, headers={**envelope.headers, RATIONED: 1})

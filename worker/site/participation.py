@@ -12,7 +12,7 @@ from fluffle.base.sizes import human_bytes
 from fluffle.broker import Envelope
 from fluffle.plugins.registry import error_line
 from fluffle.schemas import Assignment, GlobalModel, Message, RunStamp, UserError
-from fluffle.schemas.headers import MAX_STALENESS, RESUMED_FROM
+from fluffle.schemas.headers import LOST_VERSION, MAX_STALENESS, RESUMED_FROM
 from fluffle.schemas.messages import order, resident_update_id
 from fluffle.schemas.reasons import REASONS
 from fluffle.schemas.rounded_model import as_received
@@ -70,7 +70,12 @@ class Participation:
         self._leader: RunStamp | None = None
         self._version = self._version_before_start()
         #: The newest version that the present leader lacks; 0 if it lacks none.
-        self.lost_version = 0
+        self._lost_version = 0
+
+    @property
+    def loss_headers(self) -> dict[str, int]:
+        """What tells the present leader that it lacks versions."""
+        return {LOST_VERSION: self._lost_version} if self._lost_version else {}
 
     def needs_training(self, model: GlobalModel) -> bool:
         """Returns whether the site owes an answer to this model."""
@@ -188,10 +193,10 @@ class Participation:
                 _warn_of_rejection(update_id, verdict)
 
     def _hear_of_loss(self, resumed_from: int | str | None) -> None:
-        self.lost_version = 0
+        self._lost_version = 0
         if not isinstance(resumed_from, int) or resumed_from >= self._version:
             return
-        self.lost_version = self._version
+        self._lost_version = self._version
         self._behind = (-1, 0)
         why = loss_text(resumed_from, self._version)
         _log.warning(why)
@@ -243,7 +248,7 @@ class Participation:
         that were sent; 0 if the gate has withheld it.
         """
         before = self._gate.bytes_up
-        self._site.shutdown.submit(Envelope.of(answer))
+        self._site.shutdown.submit(Envelope.of(answer, self.loss_headers))
         self._on_turn(answer)
         if self._gate.bytes_up == before:
             return 0

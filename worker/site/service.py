@@ -32,7 +32,7 @@ from pathlib import Path
 from fluffle.base.errors import describe
 from fluffle.broker import Envelope, Recalled
 from fluffle.schemas import Event, GlobalModel, Message, Plan, RunStamp, UserError
-from fluffle.schemas.headers import BEST_FOLLOWS, BEST_VERSION, CHECKS_TASK, LOST_VERSION
+from fluffle.schemas.headers import BEST_FOLLOWS, BEST_VERSION, CHECKS_TASK
 from fluffle.schemas.statistics import StatisticsRequest
 from fluffle.schemas.studies import Proposal
 from fluffle.schemas.tables.algorithms import state_of
@@ -375,8 +375,7 @@ class ResidentService(Service):
         """Tell this model's leader that the site takes part."""
         self._joined = model.run
         event = Event(run=model.run, kind="joined", worker=self._client, slots=1)
-        lost = {LOST_VERSION: part.lost_version} if part.lost_version else {}
-        self._gate.emit(Envelope.of(event, {CHECKS_TASK: 1, **lost}))
+        self._gate.emit(Envelope.of(event, {CHECKS_TASK: 1, **part.loss_headers}))
 
     def _on_final(self, model: GlobalModel) -> bool:
         """Returns True if the service should end."""

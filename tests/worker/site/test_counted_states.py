@@ -174,6 +174,21 @@ def test_both_sides_say_what_an_older_backup_has_lost(tmp_path: Path, said: list
     assert "9 of 15 updates counted, 5 lost with their versions, 1 without a verdict" in said[-1]
 
 
+@pytest.mark.parametrize("policy", [{}, {"metrics": {"may_leave": []}}], ids=["plain", "changed"])
+def test_the_aggregator_hears_of_lost_versions_although_the_events_are_lost(
+    tmp_path: Path, said: list[str], policy: dict[str, Any]
+) -> None:
+    world = World(tmp_path, "Arrays")
+    world.restart("site-0", **policy)
+    world.rounds(1)
+    world.lose_versions(4)
+    world.step(*SITES)
+    world.run.now += 3600  # events expire, and updates do not
+    world.run.settle()
+    world.rounds(2)
+    assert sum("site-0 reports" in line and "4 versions" in line for line in said) == 1
+
+
 def test_a_slow_site_does_not_train_from_a_state_that_it_has_replaced(tmp_path: Path) -> None:
     world = World(tmp_path, "Arrays", "concurrent", aggregation={"quorum": 2}, update=FEEDBACK)
     for _ in range(10):  # each version is made while one update waits in the queue
