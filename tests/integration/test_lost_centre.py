@@ -14,7 +14,7 @@ from tests.integration.test_studies import Federation, refusals, status, wards
 from tests.sites.test_site import says
 
 __all__ = ["wards"]
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.nightly]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.thorough]
 
 ROUNDS = """
 experiment = { name = "new", versions = 3 }
@@ -38,6 +38,8 @@ def test_a_backup_continues_with_the_approvals_and_says_what_is_lost(wards: Fede
         says("site", "approve", name, study, "--data", f"{name}/data")
         wait_until(lambda site=site: "version 0: trained" in site.output, site)
     assert lead.wait() == 0, lead.output
+    # A mailbox holds one model, so the next aggregator could displace this run's last version.
+    wait_until(lambda: all("is over" in site.output for site in sites.values()))
     says("backup", "run", "backup")
     longer = ("--set", "experiment.versions=7")
     assert wards.lead("new", "run", *longer).wait() == 0

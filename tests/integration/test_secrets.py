@@ -95,14 +95,15 @@ def titles(*running: Started) -> bytes:
     return "\n".join(" ".join(one.cmdline()) for one in family).encode()
 
 
-@pytest.mark.nightly
+@pytest.mark.thorough
 def test_services_over_mutual_tls_leave_no_password_anywhere(
     start: Start, site: Site, federation: str, secret: Path, tmp_path: Path
 ) -> None:
     # Given a run whose services are told of their files by options
     out = tmp_path / "out"
     where = [*site.options, "--federation", federation]
-    aggregator = start("aggregator", secret, *where, "--out", out, "--json")
+    slowly = ("--set", "participation.pause_s=[0.2, 0.2]")  # it must still run when it is looked at
+    aggregator = start("aggregator", secret, *where, "--out", out, "--json", *slowly)
     worker = start("worker", *where, "--journal", tmp_path / "journal", "--stay")
     evaluator = start("evaluator", *where, "--stay")
     # When it runs

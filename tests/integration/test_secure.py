@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from typer.testing import CliRunner
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.commands.app import app
 from fluffle.helper.ledger import HelperLedger
-from tests.integration.processes import EXPERIMENT, Start, verified, wait_for_version
+from tests.integration.processes import EXPERIMENT, IN_NUMPY, Start, verified, wait_for_version
 from tests.node import Node
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
@@ -25,27 +24,32 @@ norm_factor = 0
 
 
 @pytest.fixture
-def users(tmp_path: Path) -> Iterator[dict[str, str]]:
-    """A server, and the URL of each user that the documented command makes."""
+def users(server: Node, tmp_path: Path) -> dict[str, str]:
+    """The URL of each user that the documented command makes."""
     passwords = tmp_path / "passwords"
-    with Node() as node:
-        made = CliRunner().invoke(app, ["broker", "users", str(passwords), "--helper"])
-        assert made.exit_code == 0, made.output
-        node.sh(made.output).check_returncode()
-        yield {
-            path.name: f"amqp://{path.name}:{path.read_text().strip()}"
-            f"@127.0.0.1:{node.tcp_port}/%2F"
-            for path in passwords.iterdir()
-        }
+    made = CliRunner().invoke(app, ["broker", "users", str(passwords), "--helper"])
+    assert made.exit_code == 0, made.output
+    server.sh(made.output).check_returncode()
+    return {
+        path.name: f"amqp://{path.name}:{path.read_text().strip()}@127.0.0.1:{server.tcp_port}/%2F"
+        for path in passwords.iterdir()
+    }
 
 
-@pytest.mark.nightly
+@pytest.mark.usefixtures("clouds")
+@pytest.mark.parametrize(
+    "tables",
+    [
+        pytest.param(IN_NUMPY, id="numpy", marks=pytest.mark.thorough),
+        pytest.param(EXPERIMENT, id="keras", marks=pytest.mark.nightly),
+    ],
+)
 def test_no_id_is_unmasked_twice_and_no_buffer_lost_when_helper_and_aggregator_are_killed(
-    start: Start, users: dict[str, str], tmp_path: Path
+    users: dict[str, str], start: Start, tmp_path: Path, tables: str
 ) -> None:
     # Given a helper whose first start says its key
     file, out, own = tmp_path / "secure.toml", tmp_path / "out", tmp_path / "helper"
-    file.write_text(EXPERIMENT + SECURE)
+    file.write_text(tables + SECURE)
     helps = ("helper", file, "--broker", users["helper"], "--out", own)
     first = start(*helps)
     assert first.wait() == 2
@@ -54,7 +58,7 @@ def test_no_id_is_unmasked_twice_and_no_buffer_lost_when_helper_and_aggregator_a
     without = start(*leads)
     assert without.wait() == 2
     assert "needs secure_aggregation.helper_key" in without.output
-    file.write_text(f'{EXPERIMENT}{SECURE}helper_key = "{key}"\n')
+    file.write_text(f'{tables}{SECURE}helper_key = "{key}"\n')
     aggregator, helper = start(*leads), start(*helps)
     worker = start("worker", "--broker", users["worker"], "--slots", 2, "--name", "worker-1")
     start("evaluator", "--broker", users["evaluator"], "--name", "evaluator-1")

@@ -12,8 +12,10 @@ import pika
 import pytest
 
 from fluffle.broker.admin.node import Node
+from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from tests.integration.processes import (
+    PATIENCE_S,
     Start,
     verified,
     version,
@@ -70,6 +72,14 @@ def waiting(node: Node, federation: str) -> int:
         return int(connection.channel().queue_declare(queue, passive=True).method.message_count)
 
 
+def published(node: Node, federation: str) -> int:
+    """The newest version that the broker has."""
+    with closing(RabbitMQBroker(node.url, federation).worker("reader", 0)) as port:
+        newest = port.wait_model(None, PATIENCE_S)
+    assert newest is not None
+    return int(newest.headers["version"])
+
+
 def turns(node: Node, federation: str) -> set[str]:
     """Those turns. Each look counts as a delivery of all of them."""
     found = set()
@@ -123,7 +133,7 @@ def test_a_worker_whose_update_is_not_taken_leaves_when_it_is_told_to(
     verified(start, out)
 
 
-@pytest.mark.nightly
+@pytest.mark.thorough
 def test_an_aggregator_whose_model_is_not_taken_leaves_when_it_is_told_to(
     start: Start, rabbitmq: Node, federation: str, tmp_path: Path
 ) -> None:
@@ -134,8 +144,14 @@ def test_an_aggregator_whose_model_is_not_taken_leaves_when_it_is_told_to(
     lead = ("aggregator", file, *where, "--out", out)
     first, worker = start(*lead), start("worker", *where)
     wait_for_version(out, 2, first, worker)
+    # The alarm also stops the worker, so the updates for that version must be sent before it.
+    first.kill(signal.SIGSTOP)
+    wait_until(lambda: waiting(rabbitmq, federation) == 0, first, worker)
     with out_of_memory(rabbitmq, federation) as says:
+        wait_until(lambda: "memory" in rabbitmq.ctl("eval", "rabbit_alarm:get_alarms()."))
+        first.kill(signal.SIGCONT)
         wait_until(lambda: says in first.output, first, worker)
+        wait_until(lambda: version(out) > published(rabbitmq, federation), first, worker)
         # When it is told to stop
         first.kill(signal.SIGTERM)
         # Then it leaves as ever, and says so

@@ -35,9 +35,6 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
 #: Each kind once.
 FAULTS = int(os.environ.get("FLUFFLE_CHAOS_FAULTS", "9"))
 SEED = int(os.environ.get("FLUFFLE_CHAOS_SEED", "1"))
-only_nightly = pytest.mark.skipif(
-    "FLUFFLE_CHAOS_FAULTS" not in os.environ, reason="make chaos-processes runs this"
-)
 
 
 def counted(out: Path, clients: set[str]) -> Counter[str]:
@@ -53,8 +50,8 @@ def counted(out: Path, clients: set[str]) -> Counter[str]:
     [
         pytest.param(COMMON + COHORT, FAULTS, marks=pytest.mark.thorough),
         pytest.param(COMMON + CONCURRENT, max(3, FAULTS // 4), marks=pytest.mark.thorough),
-        pytest.param(COMMON + SCAFFOLD, FAULTS, marks=only_nightly),
-        pytest.param(IN_PARTS, FAULTS, marks=only_nightly),
+        pytest.param(COMMON + SCAFFOLD, FAULTS, marks=pytest.mark.nightly),
+        pytest.param(IN_PARTS, FAULTS, marks=pytest.mark.nightly),
     ],
     ids=["cohort", "concurrent", "scaffold", "in-parts"],
 )

@@ -1,0 +1,51 @@
+"""Every promise of the manual has a test that runs in every run of CI: see tests/promises.toml."""
+
+from __future__ import annotations
+
+import ast
+import re
+import tomllib
+
+import pytest
+
+from tests.docs import ROOT, text_of
+
+PROMISES = tomllib.loads((ROOT / "tests/promises.toml").read_text())
+#: The marks of tests that some runs of CI leave out.
+NOT_ALWAYS = {"nightly", "cluster", "compose", "skip", "xfail"}
+
+
+def marks_of(test: str) -> set[str]:
+    """The marks that all cases of a test have. Importing its file could take seconds."""
+    file, _, name = test.partition("::")
+    statements = ast.parse((ROOT / "tests" / file).read_text()).body
+    functions = {one.name: one for one in statements if isinstance(one, ast.FunctionDef)}
+    assert name in functions, f"there is no test {test}"
+    texts = [ast.unparse(one) for one in statements if isinstance(one, ast.Assign)]
+    of_file = [text for text in texts if text.startswith("pytestmark")]
+    of_test = [ast.unparse(one).partition("(")[0] for one in functions[name].decorator_list]
+    return set(re.findall(r"mark\.(\w+)", " ".join(of_file + of_test)))
+
+
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [("docs/concepts.md", "Promises"), ("docs/security.md", "What Fluffle guarantees")],
+)
+def test_every_listed_promise_has_an_entry(page: str, heading: str) -> None:
+    section = text_of(page).partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    items = re.split(r"^(?:\d+\.|-) ", section, flags=re.M)[1:]
+    assert items
+    assert [item for item in items if not any(words in item for words in PROMISES[page])] == []
+
+
+@pytest.mark.parametrize("page", PROMISES)
+def test_the_words_are_on_the_page(page: str) -> None:
+    text = " ".join(text_of(page).split())
+    assert [words for words in PROMISES[page] if words not in text] == []
+
+
+@pytest.mark.parametrize("page", PROMISES)
+def test_the_tests_exist_and_always_run(page: str) -> None:
+    for words, tests in PROMISES[page].items():
+        assert tests, words
+        assert [test for test in tests if marks_of(test) & NOT_ALWAYS] == []
