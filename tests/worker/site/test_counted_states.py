@@ -174,12 +174,13 @@ def test_both_sides_say_what_an_older_backup_has_lost(tmp_path: Path, said: list
     assert "9 of 15 updates counted, 5 lost with their versions, 1 without a verdict" in said[-1]
 
 
-@pytest.mark.parametrize("policy", [{}, {"metrics": {"may_leave": []}}], ids=["plain", "changed"])
+# The gate makes a new message if it removes metrics, which only Layers has.
+@pytest.mark.parametrize("task", ["Arrays", pytest.param("Layers", marks=pytest.mark.tensorflow)])
 def test_the_aggregator_hears_of_lost_versions_although_the_events_are_lost(
-    tmp_path: Path, said: list[str], policy: dict[str, Any]
+    tmp_path: Path, said: list[str], task: str
 ) -> None:
-    world = World(tmp_path, "Arrays")
-    world.restart("site-0", **policy)
+    world = World(tmp_path, task)
+    world.restart("site-0", metrics={"may_leave": []})
     world.rounds(1)
     world.lose_versions(4)
     world.step(*SITES)
