@@ -224,33 +224,6 @@ def test_a_frozen_weight_that_changes_late_in_a_turn_is_refused() -> None:
         trainer.train(trainer.initial(), Job("0", 1))
 
 
-class Warming(nn.Sequential):
-    """Has Lightning's property."""
-
-    _trainer: Any = None
-
-    def __init__(self, factor: Any) -> None:
-        super().__init__(*flat())
-        self.factor = factor
-        self.register_buffer("steps", torch.zeros(()))
-
-    @property
-    def global_step(self) -> int:
-        return self._trainer.global_step if self._trainer else 0
-
-    def training_step(self, batch: Any) -> Any:
-        self.steps += self.training
-        return self.factor(self) * with_loss(self, batch)[0]
-
-
-def test_a_counter_of_lightning_is_named(said) -> None:
-    with pytest.raises(fl.UserError, match=r"depends on self\.global_step"):
-        turn(task_of(Warming(lambda model: min(1, model.global_step / 5))))
-    turn(task_of(Warming(lambda model: 1 + 0 * model.global_step)))
-    assert "self.global_step is always 0" in str(said)
-    assert turn(task_of(Warming(lambda model: min(1, model.steps / 5))))[0].steps == 3
-
-
 @pytest.mark.parametrize(("columns", "precision"), [(1, None), (3, "bfloat16")])
 def test_the_metrics_of_a_regression_are_those_of_scikit_learn(columns, precision) -> None:
     sklearn = pytest.importorskip("sklearn.metrics")

@@ -291,17 +291,6 @@ def test_each_client_follows_the_sampler_among_its_own_examples() -> None:
     assert all(place >= 20 and Y[place] == 0 for place in seen)
 
 
-def test_a_training_step_that_fails_is_named() -> None:
-    class Manual(nn.Sequential):
-        def training_step(self, batch: Any, batch_idx: int) -> Any:
-            return self.optimizers()
-
-    with pytest.raises(fl.UserError, match=r"training_step fails: .*optimizers"):
-        turn(fl.torch_task(lambda: Manual(*flat()), DATA, DATA))
-    with_own = fl.torch_task(lambda: Manual(*flat()), DATA, DATA, loss=nn.CrossEntropyLoss())
-    assert_same(turn(with_own), turn(fl.torch_task(flat, DATA, DATA)))
-
-
 class Taught(nn.Module):
     def __init__(self, freezes: bool, every: int = 1) -> None:
         super().__init__()

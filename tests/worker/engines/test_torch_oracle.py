@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 pytest.importorskip("torch")
+pytest.importorskip("lightning")
+pytest.importorskip("torchmetrics")
 
 from tests.worker.oracle.plain_loop import compare
 from tests.worker.oracle.programs import draw

@@ -9,6 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 sklearn = pytest.importorskip("sklearn.metrics")
+torchmetrics = pytest.importorskip("torchmetrics")
 
 from torch import nn  # noqa: E402
 from torch.nn.functional import cross_entropy  # noqa: E402
@@ -22,25 +23,6 @@ def patients(count, seed):
     """One in ten is ill, and the ill come last."""
     y = (torch.arange(count) >= 0.9 * count).long()
     return torch.randn(count, 2, generator=torch.Generator().manual_seed(seed)) + y[:, None], y
-
-
-class Rmse(nn.Module):
-    """Has the methods of an object of torchmetrics, and refuses the same shapes."""
-
-    def __init__(self):
-        super().__init__()
-        self.register_buffer("sums", torch.tensor([9.0, 1.0]))  # as if the user had used it
-
-    def reset(self):
-        self.sums.zero_()
-
-    def update(self, preds, target):
-        if preds.shape != target.shape:
-            raise RuntimeError("other shapes")
-        self.sums += torch.stack([((preds - target) ** 2).sum(), torch.ones_like(preds).sum()])
-
-    def compute(self):
-        return (self.sums[0] / self.sums[1]).sqrt()
 
 
 def run_of(task, folder, **keys):
@@ -73,7 +55,8 @@ def test_metrics_are_those_of_all_examples_also_for_each_client(tmp_path):
 
 def test_an_object_is_copied_and_a_function_of_scikit_learn_gets_its_order(tmp_path):
     x, y = patients(100, 0)
-    rmse = Rmse()
+    rmse = torchmetrics.MeanSquaredError(squared=False)
+    rmse.update(torch.tensor([3.0]), torch.tensor([0.0]))  # the user has used it
     metrics = {"rmse": rmse, "r2": fl.over_all(sklearn.r2_score)}
     pair = x, y.float()
     task = fl.torch_task(lambda: nn.Linear(2, 1), pair, pair, loss=nn.MSELoss(), metrics=metrics)
@@ -81,10 +64,28 @@ def test_an_object_is_copied_and_a_function_of_scikit_learn_gets_its_order(tmp_p
     found = run.summary["metrics"]
     assert found["rmse"] == pytest.approx(math.sqrt(found["loss"]), rel=1e-5)
     assert found["r2"] == pytest.approx(sklearn.r2_score(y, run.model(x).detach()), rel=1e-4)
-    assert rmse.sums.tolist() == [9, 1]
+    assert rmse.compute() == 3
     assert "the metric rmse fails with what a DataLoader gives" in said
     last = run.updates.iloc[-1]
     assert last["train_rmse"] == pytest.approx(math.sqrt(last["train_loss"]), rel=1e-5)
+
+
+@pytest.mark.parametrize("holder", [list, torchmetrics.MetricCollection])
+def test_objects_of_torchmetrics_give_the_figures_of_scikit_learn(tmp_path, holder):
+    kinds = torchmetrics.AUROC, torchmetrics.F1Score, torchmetrics.Recall
+    metrics = holder([kind("multiclass", num_classes=2, average="macro") for kind in kinds])
+    x, y = patients(200, 1)
+    task = fl.torch_task(lambda: nn.Linear(2, 2), patients(40, 0), (x, y), metrics=metrics)
+    run, _ = run_of(task, tmp_path, clients=2)
+    outputs = run.model(x).detach()
+    expected = [
+        sklearn.roc_auc_score(y, outputs.softmax(1)[:, 1]),
+        sklearn.f1_score(y, outputs.argmax(1), average="macro"),
+        sklearn.recall_score(y, outputs.argmax(1), average="macro"),
+    ]
+    names = ["multiclass_auroc", "multiclass_f1_score", "multiclass_recall"]
+    names = names if holder is list else [*metrics.keys()]
+    assert [run.summary["metrics"][name] for name in names] == pytest.approx(expected, abs=1e-3)
 
 
 def test_lines_name_a_function_that_is_no_mean_and_an_accuracy_that_misleads(tmp_path):
@@ -124,7 +125,7 @@ def test_the_perplexity_follows_the_layout_of_an_own_loss(tmp_path, shift):
         (["recal"], "Did you mean 'recall'"),
         (["auc", "f1"], "the metric f1 does not fit this task: state outputs="),
         ({"odd": lambda outputs, y: 1 / 0}, "the metric odd failed: .*ZeroDivisionError"),
-        ({"rmse": Rmse}, "metrics must have names, functions or objects"),
+        ({"rmse": torchmetrics.MeanSquaredError}, "metrics must have names, functions or objects"),
     ],
 )
 def test_a_mistake_names_the_metric(tmp_path, metrics, said):

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
+from lightning import LightningModule
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import (
@@ -21,6 +22,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
     default_collate,
 )
+from torchmetrics import Metric
 
 import fluffle as fl
 
@@ -275,6 +277,8 @@ def shown(value: Any) -> Any:
     """Returns the types, dtypes and shapes in a value."""
     if isinstance(value, torch.Tensor):
         return value.dtype, value.shape
+    if isinstance(value, nn.Module):  # a LightningModule gets a subclass with the same name
+        return type(value).__name__
     if isinstance(value, Mapping | Graph):
         entries = value if isinstance(value, Mapping) else vars(value)
         return type(value), [(key, shown(one)) for key, one in entries.items()]
@@ -392,7 +396,7 @@ def _draw_code(program: Program, problem: Problem, item: Item, choose: Any) -> N
         outputs = model(x)
         return function(outputs, loss.fit(outputs, y) if loss.fit else y), outputs, y
 
-    class Lightning(Model):
+    class Lightning(Model, LightningModule):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return {"loss": program.compute(self, batch)[0]}
 
@@ -449,18 +453,21 @@ NAMED: dict[str, dict[str, Function]] = {
 }
 
 
-class Collecting:
-    """A metric with the methods of torchmetrics."""
+class Collecting(Metric):
+    """Applies a function to all outputs and targets."""
 
     def __init__(self, function: Function) -> None:
+        super().__init__()
         self.function = function
-        self.batches: list[Any] = []
+        self.add_state("outputs", [])
+        self.add_state("targets", [])
 
     def update(self, outputs: Any, y: Any) -> None:
-        self.batches.append((outputs, y))
+        self.outputs.append(outputs)
+        self.targets.append(y)
 
     def compute(self) -> Any:
-        return self.function(*map(torch.cat, zip(*self.batches, strict=True)))
+        return self.function(torch.cat(self.outputs), torch.cat(self.targets))
 
 
 def _draw_metrics(program: Program, problem: Problem, choose: Any) -> None:

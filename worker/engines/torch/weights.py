@@ -5,7 +5,7 @@
 
 Parameters that need no gradient are frozen, like those in ``weights.freeze``: every worker builds
 them, and only their hash is sent. Other buffers are not sent, and begin each training anew, as do
-the layers' plain attributes.
+the layers' plain attributes, and the objects of torchmetrics among the layers.
 """
 
 from __future__ import annotations
@@ -185,6 +185,8 @@ class Weights:
         self._unsent_values = [place.tensor.clone() for place in self._unsent]
         #: The layers' attributes, such as a hidden state, and what they are in a new model.
         self._attributes = [(one, one.copy()) for one in _attributes_of(model)]
+        #: What the objects of torchmetrics have counted in a new model. They change it in place.
+        self._counted = [(vars(m), copy.deepcopy(m.metric_state)) for m in _metrics_of(model)]
         #: The trainable weights, in the order of messages.
         self.parameters = [p.tensor for p in self._places.values() if p.tensor.requires_grad]
         #: The key in the ``state_dict`` for each name in messages.
@@ -224,6 +226,8 @@ class Weights:
         for attributes, first in self._attributes:
             attributes.clear()
             attributes.update(first)
+        for attributes, first in self._counted:
+            attributes.update(copy.deepcopy(first))
         for place, value in zip(self._unsent, self._unsent_values, strict=True):
             place.put(value.clone())
         changing = self._changing()
@@ -304,6 +308,13 @@ def _attributes_of(model: nn.Module) -> Iterator[dict[str, Any]]:
         buffers = buffers_of(module)  # ``named_buffers`` leaves out those that are None
         if buffers is not None:
             yield buffers
+
+
+def _metrics_of(model: nn.Module) -> Iterator[nn.Module]:
+    """Yields the layers that are a ``Metric`` of torchmetrics. A collection lacks ``add_state``."""
+    for module in model.modules():
+        if hasattr(module, "add_state") and hasattr(module, "metric_state"):
+            yield module
 
 
 def _name_of(place: _Place) -> str:
