@@ -18,6 +18,9 @@ EXTRAS := .venv-extras
 TORCH := torch==2.13.0
 # These need PyTorch, so they are not there either.
 LANGUAGE := accelerate==1.16.0 peft==0.22.0 transformers==5.27.1
+LIGHTNING := lightning==2.6.6 torchmetrics==1.9.0
+# The environment of `make test-bus`, which has TensorFlow with CUDA.
+CUDA := .venv-cuda
 ARGS ?=
 TESTS ?= tests
 SECONDS ?= 60
@@ -51,7 +54,7 @@ pytest = scripts/provide-rabbitmq env TMPDIR="$$(scripts/quick-folder)" OMP_WAIT
 WITH_THOROUGH := -m 'not (compose or cluster or nightly)'
 
 .DEFAULT_GOAL := help
-.PHONY: help install run test test-thorough test-extras test-cards test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle oracle-torch lint fuzz fuzz-live format \
+.PHONY: help install run test test-thorough test-extras test-cards test-bus test-all test-nightly test-fast test-oldest test-brokers test-pretrained test-compose chaos chaos-processes oracle oracle-torch lint fuzz fuzz-live format \
   bench bench-peers broker docs wheel images sbom lock clean
 
 help: ## List all commands
@@ -74,11 +77,15 @@ test-thorough: $(DEV) ## Run what `make test` leaves out or shortens (half an ho
 	@scripts/provide-chromium
 	@$(call pytest,$(VENV)) --longer $(WITH_THOROUGH) $(TESTS) $(ARGS)
 
-test-extras: $(EXTRAS)/installed.stamp ## Test with Flower, PyTorch, scikit-learn, MLflow, W&B and TensorBoard, in .venv-extras
+test-extras: $(EXTRAS)/installed.stamp ## Test with Flower, PyTorch, Lightning, scikit-learn, MLflow, W&B and TensorBoard, in .venv-extras
 	@$(call pytest,$(EXTRAS)) --extras $(WITH_THOROUGH) $(TESTS) $(ARGS)
 
-test-cards: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in for CUDA and MPS (FLUFFLE_TORCH_STANDIN=FOLDER)
-	@scripts/test-cards $(EXTRAS)/bin/pytest $(ARGS)
+test-cards: $(EXTRAS)/installed.stamp ## Test the PyTorch engine on a stand-in for CUDA and MPS (needs Linux and g++)
+	@scripts/test-cards $(EXTRAS) $(ARGS)
+
+test-bus: $(DEV) $(CUDA)/installed.stamp ## Count what TensorFlow copies to a stand-in for a GPU (needs gcc; installs 9 GB)
+	@FLUFFLE_TEST_GPU_PYTHON="tests/cards/standins/tensorflow/with-standin $(CUDA)/bin/python" \
+	  $(BIN)/pytest tests/worker/engines/test_gpu.py -k on_a_stand_in $(ARGS)
 
 test-all: test test-thorough test-extras ## Run test, test-thorough and test-extras
 
@@ -160,7 +167,7 @@ lock: $(DEV) ## Update requirements/ from pyproject.toml (ARGS=--upgrade: to the
 	@scripts/lock $(ARGS)
 
 clean: ## Delete everything that make has built, but not runs/
-	rm -rf $(VENV) $(EXTRAS) .venv-peers site dist src/*.egg-info *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(EXTRAS) $(CUDA) .venv-peers build site dist src/*.egg-info *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 comma := ,
 # install EXTRAS FILES: installs this folder in editable mode, with the exact versions in FILES, or with
@@ -187,10 +194,22 @@ $(DEV): $(INSTALLED) requirements/dev.txt
 	@$(call install,$(EXTRA)$(comma)jax$(comma)data$(comma)report$(comma)privacy$(comma)secure$(comma)pandas$(comma)watch$(comma)docs$(comma)dev,$(EXTRA) build dev)
 	@touch $@
 
-$(EXTRAS)/installed.stamp: override LOCKED := 1
-$(EXTRAS)/installed.stamp: pyproject.toml requirements/extras.txt
+$(EXTRAS)/installed.stamp $(CUDA)/installed.stamp: override LOCKED := 1
+
+# PyTorch's build for CPUs is several GB smaller, and the stand-in for GPUs needs it. PyPI lacks it, so
+# unless pip has another source, uv takes it from PyTorch's makers.
+$(EXTRAS)/installed.stamp: pyproject.toml requirements/extras.txt Makefile
 	@$(environment)
 	@echo "installing into $(EXTRAS) …"
 	@$(call install,,extras)
-	@$(PIP) install $(TORCH) $(LANGUAGE)
+	@$(PIP) install $(TORCH)+cpu 2> /dev/null || $(@D)/bin/uv pip install --quiet --python $(@D) --torch-backend cpu $(TORCH)
+	@$(PIP) install $(TORCH) $(LANGUAGE) $(LIGHTNING)
+	@touch $@
+
+$(CUDA)/installed.stamp: pyproject.toml requirements/gpu.txt
+	@[ "$$(uname -sm)" = "Linux x86_64" ] && command -v gcc > /dev/null \
+	  || { echo "The stand-in for NVIDIA's driver needs Linux on x86-64, and gcc." >&2; exit 2; }
+	@$(environment)
+	@echo "installing into $(CUDA) …"
+	@$(call install,,gpu build)
 	@touch $@

@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 import standin
 import torch
+from lightning import LightningModule
 from torch import nn
+from torchmetrics import Accuracy
 
 import fluffle as fl
 from fluffle.doctor.machine import find_gpu
@@ -232,22 +234,33 @@ def test_the_tensors_of_a_partial_and_of_a_metric_are_moved() -> None:
 
 
 def test_a_metric_object_counts_on_the_card_and_a_function_of_all_gets_the_host() -> None:
-    class Seen(nn.Module):
+    rows = fl.over_all(lambda outputs, y: len(outputs.numpy()) + len(y.numpy()), "rows")
+    trainer = trainer_for(
+        linear, metrics=[Accuracy("multiclass", num_classes=4), "accuracy", rows, "auc"]
+    )
+    found, _ = trainer.evaluate(trainer.initial())
+    assert found["multiclass_accuracy"] == pytest.approx(found["accuracy"])
+    assert found["rows"] == 96
+    assert 0 < found["auc"] < 1
+
+
+def test_a_lightning_module_and_its_metric_know_their_device() -> None:
+    class Classifier(LightningModule):
         def __init__(self) -> None:
             super().__init__()
-            self.register_buffer("counts", torch.zeros(4))
+            self.layers = linear()
+            self.accuracy = Accuracy("multiclass", num_classes=4)
 
-        def update(self, outputs: Any, y: Any) -> None:
-            self.counts += outputs.softmax(1).sum(0)
+        def forward(self, x: Any) -> Any:
+            return self.layers(x) + torch.ones(4, device=self.device)
 
-        def compute(self) -> Any:
-            return self.counts.sum()
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            x, y = batch
+            outputs = self(x)
+            self.accuracy(outputs, y)
+            return nn.functional.cross_entropy(outputs, y)
 
-    rows = fl.over_all(lambda outputs, y: len(outputs.numpy()) + len(y.numpy()), "rows")
-    trainer = trainer_for(linear, metrics=[Seen(), rows, "auc"])
-    found, _ = trainer.evaluate(trainer.initial())
-    assert [found["seen"], found["rows"]] == pytest.approx([48, 96])
-    assert 0 < found["auc"] < 1
+    assert_equals_a_loop_on_the_cpu(trainer_for(Classifier), plain_loss)
 
 
 def test_a_lazy_model_may_have_a_constant_on_the_card() -> None:

@@ -1,8 +1,8 @@
 """Counts what trainings ask of a card, on a stand-in for NVIDIA's driver. Prints a line of JSON for
 each case that the command line names.
 
-The stand-in is a ``libcuda.so.1`` with the function ``standin_counts``, which reports copies, bytes
-and kernel launches.
+The stand-in is in ``tests/cards/standins/tensorflow``. Its function ``standin_counts`` reports
+copies, bytes and kernel launches.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ def counted(work: Callable[[], object]) -> dict[str, int]:
 
 
 def _counters() -> Any:
-    values = (ctypes.c_long * 16)()
+    values = (ctypes.c_long * len(COUNTERS))()
     ctypes.CDLL("libcuda.so.1").standin_counts(values)
-    return np.array(values[: len(COUNTERS)])
+    return np.array(values)
 
 
 def measure(plan: Plan) -> dict[str, Any]:

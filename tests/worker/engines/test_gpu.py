@@ -1,8 +1,8 @@
 """The training for a GPU: what it computes, and what it would ask of a card.
 
-These tests need no card. The CPU plays the GPU, so XLA and all loops really run. If
-``FLUFFLE_TEST_GPU_PYTHON`` is a command that starts Python with TensorFlow for CUDA on a stand-in
-for the driver, one more test counts the bytes on the bus (see ``gpu_bus``).
+These tests need no card. The CPU plays the GPU, so XLA and all loops really run. One more test
+counts the bytes on the bus (see ``gpu_bus``). For it, ``make test-bus`` sets
+``FLUFFLE_TEST_GPU_PYTHON`` to a command that starts Python on the stand-in for NVIDIA's driver.
 """
 
 from __future__ import annotations
@@ -271,7 +271,7 @@ def test_a_models_own_step_gets_its_examples(gpu: Gpu) -> None:
     check_same(plan_of(Images, model=model), gpu, OwnStepTrainer)
 
 
-@pytest.mark.skipif(not STANDIN, reason="FLUFFLE_TEST_GPU_PYTHON is not set")
+@pytest.mark.skipif(not STANDIN, reason="make test-bus runs this test")
 @pytest.mark.timeout(900)
 def test_on_a_stand_in_at_most_three_models_cross_the_bus() -> None:
     cases = ["uint8", "int16", "int32", "tokens", "stream", "fedprox", "adam"]

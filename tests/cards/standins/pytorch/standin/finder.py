@@ -1,0 +1,44 @@
+"""Adds the card when PyTorch is imported, so that other processes start as quickly as usual."""
+
+from __future__ import annotations
+
+import ctypes
+import warnings
+from dataclasses import dataclass
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from standin.card import library
+from standin.devices import DEVICES
+from standin.operations import add_missing_operations
+
+
+@dataclass
+class TorchFinder:
+    #: A key of ``DEVICES``.
+    kind: str
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == "torch" else None
+        if spec is not None:
+            spec.loader = _Loader(spec.origin, self.kind)
+        return spec
+
+
+class _Loader(SourceFileLoader):
+    def __init__(self, path: str, kind: str) -> None:
+        super().__init__("torch", path)
+        self.kind = kind
+
+    def exec_module(self, torch: ModuleType) -> None:
+        dependencies = Path(self.path).parent / "lib/libtorch_global_deps.so"
+        ctypes.CDLL(str(dependencies), ctypes.RTLD_GLOBAL)
+        library().standin_start(self.kind == "mps")
+        warnings.filterwarnings("ignore", "(?s).*Overriding a previously registered kernel")
+        super().exec_module(torch)
+        generator = torch.Generator()
+        library().standin_generator(generator._cdata)
+        DEVICES[self.kind](torch, generator)
+        add_missing_operations(torch, self.kind)
