@@ -297,7 +297,8 @@ class Coordinator:
 
     def on_work(self, client: str, until: float) -> None:
         """Note that a client's work is known to end at this time, as under the virtual clock."""
-        self.attendance.works(client, self.version, until, limit=until)
+        after = math.nextafter(until, math.inf)  # other answers may come first at the same moment
+        self.attendance.works(client, self.version, after, limit=after)
 
     def on_report(self, client: str, now: float, stillness: Stillness | None) -> list[Effect]:
         """Handle a client's report that it is at work. stillness: None if it does not tell."""

@@ -124,6 +124,16 @@ def test_a_site_that_makes_progress_is_awaited_for_hours_after_trainings_of_seco
     assert seconds_until_version(run, lambda s: run.report("c", s, True), HOUR) == 50
 
 
+def test_sites_whose_work_ends_at_the_same_moment_are_not_absent(tmp_path):
+    run = SiteFederation(tmp_path, "abc")
+    for site in "abc":
+        run.coordinator.on_work(site, run.now + 60)
+    run.wait(60)
+    for site in "abc":
+        run.train(site, base=0)
+    assert len(run.coordinator.buffer.closed) == 3
+
+
 def test_progress_that_never_ends_is_awaited_for_a_week():
     limits = pauses.Pauses()
     limits.limit_after("c", 0.0, Stillness(0, True), 30)
