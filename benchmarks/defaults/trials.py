@@ -52,7 +52,7 @@ def in_rounds(federation: Federation) -> np.ndarray:
 class DefaultRun:
     """Plays the clients of a coordinator: as sites for odd seeds, else as pooled clients."""
 
-    def __init__(self, federation: Federation, seconds: float) -> None:
+    def __init__(self, federation: Federation, seconds: float, **more_tables) -> None:
         self.federation = federation
         self.seconds = seconds
         self.rows = federation.rows()
@@ -64,7 +64,7 @@ class DefaultRun:
             tables |= {"task": {"clients": 0}, "participation": {"residents": self.sites}}
         else:  # only tells the coordinator that the clients have speeds of their own
             tables["devices"] = {"seconds_per_example": 1.0}
-        experiment = Experiment.model_validate(tables)
+        experiment = Experiment.model_validate(tables | more_tables)
         self.coordinator = Coordinator(experiment, make_strategy(experiment), RUN, Checkpoint())
         self.absence = seconds * np.array(ABSENCES.get(federation.event, (0, 0)))
         #: For each site without work, the version that it has trained last.
@@ -136,8 +136,11 @@ class DefaultRun:
             examples=len(self.rows[number]),
             tensors={KEY: delta},
         )
-        end = self.now + federation.seconds[number]
-        self.coordinator.on_work(client, end)
+        self.send(update, federation.seconds[number])
+
+    def send(self, update: ClientUpdate, seconds: float) -> None:
+        end = self.now + seconds
+        self.coordinator.on_work(update.client, end)
         heapq.heappush(self.arrivals, (end, next(self.order), update))
 
 

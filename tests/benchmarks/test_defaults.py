@@ -1,27 +1,8 @@
 """A sample of the benchmark of the default settings."""
 
-import importlib
-import sys
-
 import pytest
 
-from tests.docs import ROOT
-
 pytestmark = [pytest.mark.slow, pytest.mark.network]
-FOLDER = ROOT / "benchmarks/defaults"
-
-
-@pytest.fixture(scope="module")
-def script():
-    """Imports the scripts, which find each other by their names."""
-    names = [file.stem for file in FOLDER.glob("*.py")]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(FOLDER)
-        for name in names:
-            patch.delitem(sys.modules, name, raising=False)
-        yield importlib.import_module
-        for name in names:
-            sys.modules.pop(name, None)
 
 
 @pytest.mark.parametrize("seed", [2, 3, 7, 8, 33])
@@ -31,6 +12,17 @@ def test_the_default_keeps_up_with_rounds_in_a_random_federation(script, seed):
     # Another processor's rounding moves both curves by up to a point.
     assert trial.mean > -2, str(trial)
     assert trial.lowest > -5, str(trial)
+
+
+@pytest.mark.parametrize(
+    ("seed", "kind"), [(2031, "hang"), (2026, "hang"), (2027, "leave"), (2044, "few at work")]
+)
+def test_a_client_that_hangs_or_leaves_holds_nobody_up(script, seed, kind):
+    trial = script("troubles").Trial.of(seed)
+    assert trial.trouble.kind == kind
+    assert not trial.rejected
+    assert trial.wait < 4, str(trial)
+    assert trial.mean > -3, str(trial)
 
 
 @pytest.mark.tensorflow
