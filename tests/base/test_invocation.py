@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -26,4 +27,4 @@ def test_a_command_on_the_path_is_named_as_it_was_typed(
 def test_a_module_is_started_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["/somewhere/fluffle/__main__.py", "run"])
     monkeypatch.setattr(shutil, "which", lambda name: None)
-    assert to_paste("run", "e.toml") == f"{sys.executable} -m fluffle run e.toml"
+    assert to_paste("run", "e.toml") == f"{shlex.quote(sys.executable)} -m fluffle run e.toml"

@@ -46,7 +46,7 @@ def test_what_it_writes_runs_without_a_change(
     assert begun.wait() == 0, begun.output
     assert begun.output.splitlines() == [
         *(str(folder / name) for name in ("my_task.py", "experiment.toml", "README.md")),
-        f"next: {sys.executable} -m fluffle run {folder / 'experiment.toml'}",
+        f"next: {shlex.quote(sys.executable)} -m fluffle run {folder / 'experiment.toml'}",
     ]
     # When they do what it says
     done = start(*run, "--out", "out", "--json")

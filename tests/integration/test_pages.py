@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -32,7 +33,7 @@ def sh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shell:
     programs = tmp_path / "bin"
     programs.mkdir()
     fluffle = programs / "fluffle"
-    fluffle.write_text(f'#!/bin/sh\nexec {sys.executable} -m fluffle "$@"\n')
+    fluffle.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m fluffle "$@"\n')
     fluffle.chmod(0o755)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
@@ -72,7 +73,7 @@ def test_from_a_first_run_to_its_report_its_check_and_its_model(
     for name in ("model.keras", "best.keras", "metrics.csv", "metrics.jsonl"):
         assert (Path("runs/first") / name).stat().st_size > 1000
     assert Path("served/saved_model.pb").is_file()
-    sh(f"{sys.executable} - <<'END'\n{example('docs/results.md', 'load_model')}END")
+    sh(f"{shlex.quote(sys.executable)} - <<'END'\n{example('docs/results.md', 'load_model')}END")
 
 
 @pytest.mark.nightly

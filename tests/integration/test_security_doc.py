@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from contextlib import suppress
@@ -62,7 +63,7 @@ def test_the_commands_set_up_a_federation_with_certificates(tmp_path: Path) -> N
     commands = tmp_path / "bin"
     commands.mkdir()
     fluffle = commands / "fluffle"
-    fluffle.write_text(f'#!/bin/sh\nexec {sys.executable} -m fluffle "$@"\n')
+    fluffle.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m fluffle "$@"\n')
     fluffle.chmod(0o755)
     there = {
         **node._environment(),
