@@ -79,7 +79,7 @@ def test_without_a_server_and_a_browser_the_last_line_counts_what_is_left_out(ho
         "from tests.browser import chromium\n"
         "def test_runs(): ...\n"
         "def test_server(rabbitmq): ...\n"
-        "def test_managed_server(server): ...\n"
+        "def test_same_server(rabbitmq): ...\n"
         "def test_browser(tmp_path): chromium(tmp_path).__enter__()\n"
         "def test_other(): pytest.skip('only for Linux')\n"
     )
