@@ -41,6 +41,8 @@ _AT_FIRST = 1e9
 #: This part of the length of the model's values is always accepted. Near an optimum, most updates
 #: are almost 0, and an honest one can be any multiple of them.
 _ALWAYS = 0.1
+#: The same beside the first update of only one other client, which may just as well be too short.
+_BESIDE_ONE = 1.0
 #: The name of the numbers of examples. No group of tensors can have this name.
 _EXAMPLES = "/examples"
 
@@ -109,9 +111,14 @@ class Recent:
         """Returns whether a group of the update's tensors is far longer than expected."""
         for group, norm in update.norms.items():
             scale = self._scale(group, model)
-            if not (norm <= _ALWAYS * scale or norm <= self._limit(update, group, scale)):
+            always = _ALWAYS if self._has_witnesses(update, group) else _BESIDE_ONE
+            if not (norm <= always * scale or norm <= self._limit(update, group, scale)):
                 return True
         return False
+
+    def _has_witnesses(self, update: UpdateRecord, group: str) -> bool:
+        others = len(self._firsts) - (update.client in self._firsts)
+        return others > 1 or self._has_enough(group)
 
     def _limit(self, update: UpdateRecord, group: str, scale: float) -> float:
         limit = self._table.norm_factor * self._expected_length(update, group)
