@@ -64,6 +64,16 @@ class Attendance:
         client.until = client.limit = now + self._experiment.deadline_s
         client.began = version
 
+    def leaves(self, site: str, version: int) -> None:
+        """Note that a site stops."""
+        self._roster.move(site, "leave").began = version
+
+    def answers(self, site: str, base: int, version: int, now: float, has_answered: bool) -> None:
+        """Note a site's update from this base version. It may arrive after the site has left."""
+        client = self._roster[site]
+        if client.state != "left" or base > client.began:
+            self.is_back(site, version, now, has_answered)
+
     def joins(self, site: str, version: int, now: float, has_answered: bool) -> None:
         """Note that a site has accepted the run, or has started again."""
         self.pauses.started(site)
@@ -73,6 +83,8 @@ class Attendance:
 
     def reports(self, name: str, version: int, now: float, stillness: Stillness | None) -> None:
         """Note that a client says that it is at work."""
+        if self._roster[name].state == "hung":
+            self._roster[name].until = now + WORKER_REPORTED_S
         if not self._may_work(name):
             return
         if not is_site(name) and self._roster[name].state == "asked":
@@ -80,7 +92,7 @@ class Attendance:
         holds_s = SITE_REPORTED_S if is_site(name) else WORKER_REPORTED_S
         limit = self.pauses.limit_after(name, now, stillness, holds_s)
         if limit <= now:
-            self._roster.move(name, "stand still")
+            self._roster.move(name, "stand still").until = now + holds_s
         else:
             self.works(name, version, min(now + holds_s, limit), limit)
 
@@ -94,6 +106,13 @@ class Attendance:
         client.limit = limit
         if not has_begun:
             client.began = version
+
+    def find_stuck(self, now: float) -> None:
+        """Note the pooled clients whose limit has passed since their last report."""
+        for name in self.pauses.reported():
+            client = self._roster[name]
+            if not is_site(name) and client.until <= now and self._is_stuck(name):
+                self._roster.move(name, "stand still").until = now + WORKER_REPORTED_S
 
     def cannot_hear(self, now: float) -> None:
         """Give the sites time for another report, because their silence says nothing."""

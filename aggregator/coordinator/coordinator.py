@@ -312,7 +312,7 @@ class Coordinator:
 
     def on_left(self, site: str, now: float) -> list[Effect]:
         """Handle a site that stops."""
-        self.roster.move(site, "leave")
+        self.attendance.leaves(site, self.version)
         return self._and_go_on([], now)
 
     def on_unable(self, site: str, reason: str, now: float) -> list[Effect]:
@@ -458,9 +458,10 @@ class Coordinator:
         self._timers.await_trainings(now)
         if is_site(client):
             is_newest = is_usable and update.base_version == self.version
-            self.attendance.is_back(
-                client, self.version, now, is_newest or self._has_answered(client)
-            )
+            has_answered = is_newest or self._has_answered(client)
+            self.attendance.answers(client, update.base_version, self.version, now, has_answered)
+        else:
+            self.turns.end_hang(client)
 
     def _has_answered(self, site: str) -> bool:
         """Returns whether no further update of this site can count in the next version."""
@@ -718,6 +719,7 @@ class Coordinator:
         self._selector.observe(self.version, self.buffer.closed)
         self._attempts = Attempts()
         self._timers.release()
+        self.attendance.find_stuck(now)
         self.turns.start_version()
         self.attendance.start_version(now)
         self._failures.start_version()
@@ -871,6 +873,7 @@ class Coordinator:
             yield from self._step("quorum", now)
 
     def _drop_out(self, now: float) -> Iterator[Effect]:
+        self.attendance.find_stuck(now)
         dropped: list[Assignment] = self.turns.overdue(now)
         if not dropped:
             return

@@ -91,6 +91,10 @@ class Pauses:
         training = self._trainings.get(client)
         return training is not None and 2 * training.heard_at > training.moved_at + training.limit
 
+    def reported(self) -> Iterable[str]:
+        """Returns the clients whose training was reported, and has not given an update."""
+        return self._trainings.keys()
+
     def still_s(self, client: str, now: float) -> float:
         """Returns how long the client's training has made no progress; 0 if it has none."""
         training = self._trainings.get(client)

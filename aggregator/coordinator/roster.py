@@ -12,6 +12,8 @@ unable      a site that has said no, has no training left, or has never been abl
 left        a site that has said that it stops
 silent      a site that has not been heard in time
 stuck       is alive, but has made no progress for too long (``pauses``)
+hung        a pooled client whose turn has ended while it was stuck. Another turn could hang another
+            slot, so it gets none while its training is still reported
 ==========  ========================================================================================
 """
 
@@ -28,10 +30,10 @@ from fluffle.schemas import Assignment
 
 State = Literal[
     "free", "new", "undecided", "asked", "working", "paused", "failed", "unable", "left", "silent",
-    "stuck",
+    "stuck", "hung",
 ]  # fmt: skip
 Event = Literal[
-    "list", "invite", "ask", "work", "stand still", "time out", "finish", "pause", "fail",
+    "list", "invite", "ask", "work", "stand still", "time out", "finish", "drop", "pause", "fail",
     "give up", "decline", "leave", "release",
 ]  # fmt: skip
 
@@ -44,12 +46,13 @@ def _from_all(to: State, but: tuple[State, ...] = ()) -> dict[State, State]:
 TRANSITIONS: Mapping[Event, Mapping[State, State]] = {
     "list": {"free": "new", "undecided": "new"},
     "invite": {"free": "undecided"},
-    "ask": {"free": "asked"},
+    "ask": {"free": "asked", "hung": "asked"},
     # A report can arrive after the answer that has ended its training.
-    "work": _from_all("working", but=("free", "paused")),
-    "stand still": _from_all("stuck", but=("free", "paused")),
+    "work": _from_all("working", but=("free", "paused", "hung")),
+    "stand still": _from_all("stuck", but=("free", "paused", "hung")),
     "time out": {"new": "silent", "asked": "silent", "working": "silent"},
     "finish": _from_all("free"),
+    "drop": _from_all("free") | {"stuck": "hung"},
     "pause": {"free": "paused"},
     # A site whose people have not decided yet reports this as a failure.
     "fail": _from_all("failed", but=("undecided", "paused", "unable")) | {"left": "unable"},
@@ -71,7 +74,7 @@ class Client:
     until: float = -inf
     #: The wait ends at this time even if the client is heard, unless it makes progress.
     limit: float = -inf
-    #: The newest version at the time when its present work began.
+    #: The newest version at the time when its present work began, or when it has left.
     began: int = 0
     #: The turn of a pooled client.
     turn: Assignment | None = None

@@ -121,7 +121,7 @@ class Turns:
         """
         if self._cohort_mode:
             for update_id in list(self.open):
-                self.roster.move(self.open.pop(update_id)[0].client, "finish")
+                self.roster.move(self.open.pop(update_id)[0].client, "drop")
             self._cohort.clear()
             self._again.clear()
         self._in_buffer.clear()
@@ -148,6 +148,8 @@ class Turns:
         client that was chosen in concurrent mode.
         """
         self._waits = False
+        for client in [name for name, one in self.roster.among("hung").items() if one.until <= now]:
+            self.end_hang(client)
         if self._experiment.has_site_rounds or not self._concurrency:
             return []
         if self._cohort_mode:
@@ -221,12 +223,18 @@ class Turns:
         if self._states is not None:
             self._states.pop(client, None)
 
-    def close(self, update_id: str) -> bool:
-        """End a turn because its answer has arrived. Returns False if the turn was not open."""
+    def end_hang(self, client: str) -> None:
+        """Give a client turns again, if it was hung."""
+        if client in self.roster.among("hung"):
+            self.roster.move(client, "finish")
+            self._selector.freed(client)
+
+    def close(self, update_id: str, event: Literal["finish", "drop"] = "finish") -> bool:
+        """End a turn, with its answer or without. Returns False if the turn was not open."""
         entry = self.open.pop(update_id, None)
         if entry is None:
             return False
-        self.roster.move(entry[0].client, "finish")
+        self.roster.move(entry[0].client, event)
         self._selector.freed(entry[0].client)
         return True
 
@@ -287,7 +295,7 @@ class Turns:
         dropped = []
         for assignment in due:
             if has_limit or not self._is_at_work(assignment.client, now):
-                self.close(assignment.assignment_id)
+                self.close(assignment.assignment_id, "drop")
                 dropped.append(assignment)
             else:
                 del self.open[assignment.assignment_id]  # the oldest turn must stay the first
@@ -320,6 +328,11 @@ class Turns:
         clients = self.roster.among(state)
         return len(clients) - sum(site in clients for site in self._experiment.residents)
 
+    def _able(self) -> int:
+        """Returns the number of pooled clients that have neither failed nor hung."""
+        hung = len(self.roster.among("hung"))
+        return self._experiment.task.clients - self._count("failed") - hung
+
     def _all_have_answered(self) -> bool:
         """Returns whether each pooled client has an update in the open buffer, or has failed."""
         sites = sum(site in self._in_buffer for site in self._experiment.residents)
@@ -332,7 +345,7 @@ class Turns:
 
     def _fill(self, version: int, now: float, must_wait: Callable[[str], bool]) -> list[Assignment]:
         issued: list[Assignment] = []
-        able = self._experiment.task.clients - self._count("failed")
+        able = self._able()
         taken = _InAny(self.roster, self._in_buffer) if self._once or self.resting else self.roster
         while len(self.open) < min(self._concurrency, able - self._count("paused")):
             chosen = self._choose(version, now, taken)
@@ -351,8 +364,9 @@ class Turns:
         wanted = self._concurrency
         issued = []
         if self.next == self.first:
+            hung = () if self._experiment.aggregation.deterministic else self.roster.among("hung")
             for client in self._selector.choose(
-                self.first, version, wanted, now, taken=(), in_buffer=set(), together=True
+                self.first, version, wanted, now, taken=hung, in_buffer=set(), together=True
             ):
                 if self._cohort.setdefault(client, False):
                     self.next += 1  # the client answered this turn before the restart
@@ -360,9 +374,9 @@ class Turns:
                     issued.append(self._open(client, version, now))
         issued += [self._add(assignment, now) for assignment in self._again]
         self._again.clear()
-        able = self._experiment.task.clients - self._count("failed")
-        while len(self._in_buffer) + len(self.open) < min(wanted, able):
-            chosen = self._choose(version, now, self._cohort) or self._absent(now)
+        while len(self._in_buffer) + len(self.open) < min(wanted, self._able()):
+            taken = _InAny(self._cohort, self.roster.among("hung"))
+            chosen = self._choose(version, now, taken) or self._absent(now)
             if not chosen:
                 self._waits = True
                 break

@@ -24,7 +24,7 @@ _SHOWN_S = 15.0
 _LOGGED_S = 60.0
 #: A sentence names at most so many clients.
 _NAMED = 3
-_ABSENT = ("silent", "stuck", "left")
+_ABSENT = ("new", "silent", "stuck", "left")
 _DOING = {
     "new": "has not joined",
     "undecided": "has not joined",
@@ -33,6 +33,7 @@ _DOING = {
     "unable": "cannot take part",
     "left": "has left",
     "silent": "is silent",
+    "hung": "its training hangs",
 }
 _BECAUSE = {
     "behind": " Fast clients wait, because a large part of the examples is far behind.",
@@ -54,18 +55,24 @@ class Waits(Observer):
         #: The absent sites when the newest version was made, and whether it has lacked its quorum.
         self._absent: list[str] = []
         self._was_short = False
+        self._hung: list[str] = []
 
     def sentences(self) -> str:
         """Returns what the status says; "" if no site is absent, and after a short wait."""
         if self._first_logged_s == inf or self._coordinator.phase != "running":
             return ""
-        if self._clock() - self._since >= _SHOWN_S and (waiting := self._waiting()):
-            return waiting
-        absent = [site for site in self._absent if self._state(site) in _ABSENT]
-        return f"The run goes on without {self._listed(absent)}." if absent else ""
+        text = self._waiting() if self._clock() - self._since >= _SHOWN_S else ""
+        if not text and (absent := [s for s in self._absent if self._state(s) in _ABSENT]):
+            text = f"The run goes on without {self._listed(absent)}."
+        return f"{text} {self._hangs(self._coordinator.roster.among('hung'))}".strip()
 
     def tick(self) -> None:
-        """Log a long wait."""
+        """Log a long wait, and pooled clients that hang."""
+        hung = [*self._coordinator.roster.among("hung")]
+        if new := [client for client in hung if client not in self._hung]:
+            _log.warning(self._hangs(new))
+        self._hung = hung
+        self._absent = [site for site in self._absent if self._state(site) in _ABSENT]
         waited_s = self._clock() - self._since
         if waited_s >= self._say_after_s:
             self._say_after_s = 2 * waited_s
@@ -89,12 +96,21 @@ class Waits(Observer):
         coordinator = self._coordinator
         before = self._absent
         self._was_short = made.closed_by in ("deadline", "absences")
-        states = (*_ABSENT, "new") if self._was_short else _ABSENT
+        # Sites start one after the other, so one that is new is news only if a version lacks it.
+        states = _ABSENT if self._was_short else {*_ABSENT} - {"new"}
         counted = {update.client for update in coordinator.buffer.closed}
         missing = [site for site in coordinator.experiment.residents if site not in counted]
         self._absent = [site for site in missing if self._state(site) in states]
         if new := [site for site in self._absent if site not in before]:
             _log.warning(f"version {made.version} goes on without {self._listed(new)}")
+
+    def _hangs(self, clients: Collection[str]) -> str:
+        if not clients:
+            return ""
+        return (
+            f"No turn goes to {self._listed(clients)}. Such a training occupies a slot until its "
+            "worker is started again. The worker's log says where the training stands."
+        )
 
     def _waiting(self) -> str:
         coordinator = self._coordinator
@@ -123,7 +139,7 @@ class Waits(Observer):
             ends = f"The wait ends in {left}."
         else:
             ends = f"Without progress, the wait ends in {left}."
-        if experiment.residents:
+        if experiment.residents and wait.limit - self._clock() > _SHOWN_S:
             return f"{ends} To shorten it, start the aggregator again with aggregation.deadline_s."
         return ends
 

@@ -215,12 +215,13 @@ class World:
                 self.begin(player)
 
     def give(self, turn: Any) -> None:
-        """A client that hangs or is dead does the same in each turn."""
+        """A client that is dead does the same in each turn."""
         player = self.players[turn.client]
         does = player.does
+        assert does != "hangs", self.story("a client that hangs may occupy a second slot")
         self.turns[turn.client] = turn
         self.begin(player)
-        if does in ("hangs", "dies"):
+        if does == "dies":
             player.does = does
 
     # ---- the oracle

@@ -245,3 +245,48 @@ def test_a_round_waits_for_the_turn_that_a_worker_takes_after_a_failed_one():
     driver.wait(60)
     assert none(MakeVersion, driver.give(to=slow, examples=0) + driver.wait(3))
     assert only(MakeVersion, driver.give()).closed_by == "failures"
+
+
+@MODES
+@pytest.mark.parametrize("ending", ["an update", "silence"])
+def test_a_pooled_client_gets_no_turn_while_its_training_hangs(mode, ending):
+    tables = {"experiment": {"versions": 10**6}, "participation": {"mode": mode}}
+    driver = Driver(task={"clients": 4}, **tables)
+    coordinator = driver.coordinator
+    hung = driver.turn()
+
+    def goes_on(seconds, is_reported):
+        """Returns the clients that have had new turns."""
+        clients = set()
+        for _ in range(seconds // 60):
+            if is_reported:
+                stillness = Stillness(int(driver.now), has_steps=True)
+                driver.take(coordinator.on_report(hung.client, driver.now, stillness))
+            for _ in range(12):
+                turns = [turn for turn, _ in coordinator.turns.open.values() if turn != hung]
+                clients |= {turn.client for turn in turns}
+                for turn in turns:
+                    driver.give(to=turn)
+                driver.wait(5)
+        return clients
+
+    assert hung.client not in goes_on(1500, is_reported=True)
+    assert hung.client in coordinator.roster.among("hung")
+    version = coordinator.version
+    assert len(goes_on(60, is_reported=True)) == 3
+    assert coordinator.version >= version + 10
+    if ending == "an update":
+        driver.give(to=hung)
+    assert hung.client in goes_on(60 if ending == "an update" else 120, is_reported=False)
+
+
+def test_an_update_that_arrives_after_its_site_has_left_does_not_bring_it_back(tmp_path):
+    run = only_c_is_missing(tmp_path, earlier_s=2)
+    base = run.coordinator.version
+    run.tell("c", "left")
+    run.train("c", base=base)
+    version = run.coordinator.version
+    for _ in range(3):
+        others_answer(run)
+    assert run.coordinator.version >= version + 3
+    assert "without c (has left)" in status(run)

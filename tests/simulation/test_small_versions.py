@@ -98,7 +98,7 @@ def test_a_sweep_names_the_runs_that_were_far_below_their_quorum(tmp_path, caplo
 
 @pytest.mark.parametrize(
     ("closed_by", "cause"),
-    [("deadline", "no longer at work"), ("failures", "failed"), ("absences", "left")],
+    [("deadline", "not at work"), ("failures", "failed"), ("absences", "left")],
 )
 def test_the_status_of_an_unfinished_run_names_the_most_frequent_cause(tmp_path, closed_by, cause):
     versions = [("quorum", 10), ("deadline", 1), (closed_by, 5), (closed_by, 3)]

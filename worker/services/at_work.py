@@ -30,8 +30,8 @@ OFTEN_S = 5.0
 #: No shorter pause, in seconds, is long for a worker.
 _LEAST_S = 90.0
 _REMEDY = (
-    "If this is longer than it should take, check the code and the drive with the data, then kill "
-    "the worker and start it again."
+    "If this is longer than it should take, check the code and the drive with the data, then stop "
+    "this process and start it again."
 )
 
 
@@ -83,6 +83,13 @@ class AtWork:
                 with self._lock:
                     self._turns.remove(turn)
                     watch.end()
+
+    def if_all_hang(self) -> list[str]:
+        """Returns the clients that are being trained if all of them are in a long pause."""
+        with self._lock:
+            pauses = [turn.watch.look(None).seconds for turn in self._turns]
+            is_long = min(pauses, default=0) >= self._patience.seconds
+            return [turn.client for turn in self._turns] if is_long else []
 
     def news(self, transfer: Progress | None = None) -> list[LongTraining | None]:
         """Returns the trainings that take long and should be reported to the aggregator now. If an

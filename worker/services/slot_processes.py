@@ -77,6 +77,7 @@ class SlotProcesses:
         self._reports = Reports()
         self._here = PerPlan(make_slot_trainer)
         self._turn_here = threading.Lock()
+        self._is_abandoned = False
         #: Guards all that follows.
         self._lock = threading.Lock()
         #: The base of the newest training; None before a plan's first training.
@@ -117,6 +118,8 @@ class SlotProcesses:
             with watched(stop, stop_file.touch), counting(partial(steps_in, step_file)):
                 done = future.result()
         except Broken:
+            if self._is_abandoned:
+                raise TrainingStopped from None
             with self._lock:
                 if self._works():
                     raise  # this client's training ends every process that tries it
@@ -149,10 +152,18 @@ class SlotProcesses:
         finally:
             self._turn_here.release()
 
+    def abandon(self) -> None:
+        """End the processes for good, without waiting for their trainings."""
+        self._is_abandoned = True
+        if (executor := self._executor) is not None:
+            executor.shutdown(cancel_futures=True)
+
     def close(self) -> None:
         """Wait for the trainings in progress, and end the processes. A later training starts new
         ones.
         """
+        if self._is_abandoned:  # a training that hangs may hold the locks
+            return
         with self._lock:
             self._end()
         with self._turn_here:

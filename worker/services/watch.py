@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import deque
 from collections.abc import Callable
 
 from fluffle.base.durations import seconds_unit
@@ -18,8 +19,9 @@ from fluffle.worker.training.pulse import Counter, Pulse
 
 _log = logging.getLogger(__name__)
 
-#: A pause is long if it takes so many times the longest pause of earlier trainings.
+#: A pause is long if it takes so many times the longest pause of the last trainings.
 _TIMES = 3
+_TRAININGS = 5
 #: Before the first training has ended, a pause of this many seconds is long.
 FIRST_S = 300.0
 #: After a pause of this many seconds within a loop, its next step cannot be expected soon.
@@ -35,22 +37,21 @@ class Patience:
         """least_s: no shorter pause is long. remedy: what to do if the work hangs."""
         self.remedy = remedy
         self._least_s = least_s
-        self._longest_s: float | None = None
+        self._longest_s: deque[float] = deque(maxlen=_TRAININGS)
 
     @property
     def seconds(self) -> float:
         """The length from which on a pause is long."""
-        if self._longest_s is None:
-            return FIRST_S
-        return max(self._least_s, _TIMES * self._longest_s)
+        pauses = [*self._longest_s]  # another thread may add one
+        return max(self._least_s, _TIMES * max(pauses)) if pauses else FIRST_S
 
     def forget(self) -> None:
         """Forget the earlier trainings."""
-        self._longest_s = None
+        self._longest_s.clear()
 
     def learn(self, pause_s: float) -> None:
         """Take the longest pause of a training that has ended."""
-        self._longest_s = max(pause_s, self._longest_s or 0.0)
+        self._longest_s.append(pause_s)
 
 
 class Watch:
@@ -134,8 +135,9 @@ class Watch:
         if pause_s < self._patience.seconds:
             return
         where = f"while it {self.pulse.stretch.value}" + (f", at step {step:,}" if step else "")
-        if places := own_places(self.pulse.thread)[:_PLACES]:
-            where += f", in {', called from '.join(places)}"
+        stacks = {", called from ".join(one[:_PLACES]) for one in own_places(self.pulse.thread)}
+        if stacks:
+            where += f", in {' or in '.join(sorted(stacks))}"
         self.standstill = f"has shown no progress for {_duration(pause_s)} {where}"
         if pause_s >= 2 * self._warned_s:
             self._warned_s = pause_s

@@ -36,6 +36,8 @@ _log = logging.getLogger(__name__)
 
 #: The least memory of a slot, in models: the weights that it trains, and its update.
 _SLOT_COPIES = 2
+#: A worker that stops looks at its trainings at this interval, in seconds.
+_LOOK_S = 1.0
 
 
 def thread_of(
@@ -53,11 +55,16 @@ def thread_of(
 
 
 @contextmanager
-def _in_threads(work: Mapping[str, Callable[[], None]], stop: Callable[[], None]) -> Iterator[None]:
+def _in_threads(
+    work: Mapping[str, Callable[[], None]],
+    stop: Callable[[], None],
+    gives_up: Callable[[], bool] = lambda: False,
+) -> Iterator[None]:
     """Inside this context, each of these functions runs in a thread of its own. If one fails,
     ``stop`` is called. The context ends when all functions have ended, and raises the first error.
 
     work: the functions, by the names of their threads.
+    gives_up: asked while the context waits for them. If it returns True, the wait ends.
     """
     errors: list[BaseException] = []
 
@@ -72,7 +79,8 @@ def _in_threads(work: Mapping[str, Callable[[], None]], stop: Callable[[], None]
         yield
     finally:
         for thread in threads:
-            thread.join()
+            while thread.is_alive() and not gives_up():
+                thread.join(_LOOK_S)
     if errors:
         raise errors[0]
 
@@ -108,6 +116,7 @@ class WorkerService(Service):
         self._shutdown = shared.shutdown
         self._shared = replace(shared, take_received=self._take_received)
         self._reported_bytes = 0
+        self._has_given_up = False
         self._announced_devices: set[str | None] = set()
         self._lock = threading.Lock()
 
@@ -115,11 +124,19 @@ class WorkerService(Service):
         """Work until the run ends or ``stop`` is called. Raises: UserError, Closed."""
         slots = {f"slot-{i}": self._slot for i in range(self._slots)}
         ending = closing(self._processes) if self._owns_processes else nullcontext()
-        with ending, _in_threads(slots, self.stop):
+        with ending, _in_threads(slots, self.stop, self._gives_up):
             try:
                 super().run()
             finally:
                 self.stop()
+
+    def _gives_up(self) -> bool:
+        """Returns whether the worker ends without its remaining trainings, because they hang."""
+        if not self._has_given_up and (clients := self._shared.at_work.if_all_hang()):
+            _log.warning(f"the worker stops without the training of client {', '.join(clients)}")
+            self._has_given_up = True
+            self._processes.abandon()
+        return self._has_given_up
 
     def _watch_models(self) -> None:
         """Report to the aggregator, and return when this worker's run has ended."""

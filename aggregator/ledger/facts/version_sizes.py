@@ -15,7 +15,7 @@ _FEWEST = "aggregation.min_updates sets the fewest updates of a version."
 #: The cause and the key that decides, by a small version's ``closed_by``. Other reasons mean that
 #: the version had its quorum: the default quorum grows when sites join.
 _ADVICE = {
-    "deadline": f"The clients that had not answered were no longer at work. {_FEWEST}",
+    "deadline": f"The clients that had not answered were not at work. {_FEWEST}",
     "failures": f"The trainings of the missing clients had failed. {_FEWEST}",
     "absences": f"The missing clients had left, were silent or hung. {_FEWEST}",
 }

@@ -31,11 +31,12 @@ def keep_own_frames(error: BaseException, frames: list[str]) -> None:
     error.__dict__[_KEPT] = frames
 
 
-def own_places(thread: int) -> list[str]:
+def own_places(thread: int) -> list[list[str]]:
     """Returns the lines of the user's code at which this thread is now, the innermost first.
 
     If it has none, a library may have called that code in a thread that Python did not start, as
-    ``tf.data`` does. No file is read, because a drive may be what hangs.
+    ``tf.data`` does. Then there is a list for each such thread. No file is read, because a drive
+    may be what hangs.
     """
     frames = sys._current_frames()
     started = {one.ident for one in threading.enumerate() if not one.name.startswith("Dummy-")}
@@ -43,9 +44,14 @@ def own_places(thread: int) -> list[str]:
     # The program that has started Fluffle is outermost, and says nothing.
     called = [*dropwhile(lambda step: not _is_fluffle(step[0]), reversed(stack))]
     own = [step for step in reversed(called) if _is_own(step[0])]
-    for other in frames.keys() - started:
-        own = own or [step for step in traceback.walk_stack(frames[other]) if _is_own(step[0])]
-    return [f"{frame.f_code.co_filename}:{line} ({frame.f_code.co_name})" for frame, line in own]
+    others = [
+        [step for step in traceback.walk_stack(frames[other]) if _is_own(step[0])]
+        for other in frames.keys() - started
+    ]
+    return [
+        [f"{frame.f_code.co_filename}:{line} ({frame.f_code.co_name})" for frame, line in steps]
+        for steps in ([own] if own else filter(None, others))
+    ]
 
 
 def _is_own(frame: FrameType) -> bool:

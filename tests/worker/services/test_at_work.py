@@ -5,6 +5,7 @@ from __future__ import annotations
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.stillness import Stillness
 from fluffle.worker.services.at_work import AGAIN_S, LONG_S, AtWork, LongTraining
+from fluffle.worker.services.watch import FIRST_S
 from fluffle.worker.training.pulse import Stretch, begin
 
 
@@ -38,3 +39,15 @@ def test_only_trainings_that_take_long_are_told_and_not_again_at_once() -> None:
     now += AGAIN_S
     assert at_work.news() == [None]
     assert at_work.news() == []
+
+
+def test_a_worker_gives_up_only_if_all_its_trainings_hang() -> None:
+    now = 0.0
+    at_work = AtWork(lambda: now)
+    assert at_work.if_all_hang() == []
+    with at_work.on("7"):
+        assert at_work.if_all_hang() == []
+        now = FIRST_S
+        with at_work.on("8"):
+            assert at_work.if_all_hang() == []
+        assert at_work.if_all_hang() == ["7"]
