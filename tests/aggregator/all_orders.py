@@ -205,7 +205,9 @@ class World:
 
     def begin_version(self, version: int) -> None:
         for player in self.players.values():
-            player.is_given_up |= self.has_sites and not self.may_be_awaited(player)
+            # Nobody can know that a site has died after its answer.
+            is_missed = self.has_sites and player.counted < self.version
+            player.is_given_up |= is_missed and not self.may_be_awaited(player)
         self.version = version
         self.version_at = self.sign_at = self.now
         self.held = 0

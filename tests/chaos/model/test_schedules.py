@@ -90,7 +90,12 @@ def test_two_clients_without_faults_lose_no_update() -> None:
     assert World(158, []).run() == []
 
 
-def test_a_client_counts_again_if_it_was_judged_beside_one_very_short_update() -> None:
+@pytest.mark.parametrize(("is_strict", "rejections"), [(False, 0), (True, 1)])
+def test_a_client_counts_again_if_it_was_judged_beside_one_very_short_update(
+    monkeypatch: pytest.MonkeyPatch, is_strict: bool, rejections: int
+) -> None:
+    if is_strict:  # as for an update that is longer than the model
+        monkeypatch.setattr("fluffle.aggregator.coordinator.outliers._BESIDE_ONE", 0.1)
     world = World(1285, [], trace=True)
     assert world.run() == []
-    assert sum("rejected a message (too_long" in line for line in world.history) == 1
+    assert sum("rejected a message (too_long" in line for line in world.history) == rejections

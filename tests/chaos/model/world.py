@@ -204,6 +204,7 @@ class World:
             task = current()
             name = task.name if task is not None else "*"
             text = text.replace(str(self.folder), "FOLDER")
+            text = re.sub(r"[\d.]+ \w+ are free", "SPACE is free", text)  # other tests use it too
             self.history.append(f"{self.scheduler.now:8.2f} {name:14} {text}")
 
     def wire(self, envelope: Envelope) -> Envelope:
