@@ -74,6 +74,8 @@ class Chain:
             start = self._stream.written
             newest = _Difference(self._base.sha256, put(self._base.tensors), start)
             chain = [*self._differences, newest]
+            if len(chain) > 1 and chain[-2].base_sha256 == newest.base_sha256:
+                del chain[-2]  # it is empty, as after each missed deadline
         self._base = Base(levels, tensors_sha256(levels))
         whole = put(None)
         if any(one.parts.offset >= whole.offset for one in chain):

@@ -145,8 +145,10 @@ class ModelsInParts:
             self._fetch.download.link_up()
 
     def _parts_of(self, notice: Envelope) -> Parts | None:
-        exact = Parts.of(notice.headers, EXACT) if self.wants_exact else None
-        return exact or Parts.of(notice.headers)
+        return self._exact_parts(notice) or Parts.of(notice.headers)
+
+    def _exact_parts(self, notice: Envelope) -> Parts | None:
+        return Parts.of(notice.headers, EXACT) if self.wants_exact else None
 
     def _reuse_weights(self) -> None:
         notice = self.announced.above(self._whole.order)
@@ -215,10 +217,9 @@ class ModelsInParts:
         if fetch.notice is None or not download.received.complete:
             return
         fetch.bodies.append(download.received.take())
-        exact = Parts.of(fetch.notice.headers, EXACT) if self.wants_exact else None
         if fetch.later:
             fetch.download = self._download(fetch.later.pop(0))
-        elif LEVELS in fetch.notice.headers and exact is None:
+        elif LEVELS in fetch.notice.headers and self._exact_parts(fetch.notice) is None:
             # A large model takes seconds, in which the connection needs its thread and the lock.
             arguments = fetch, fetch.notice
             threading.Thread(target=self._unpack, args=arguments, daemon=True).start()

@@ -50,6 +50,15 @@ def test_only_a_worker_that_is_new_or_far_behind_gets_a_whole_model(far, announc
     assert is_whole == {0: True, 1: False, 4: False, 15: True, 16: False}
 
 
+def test_missed_deadlines_do_not_put_a_worker_further_behind(far, announce):
+    announce(version(0))
+    fetch(far, version(0))
+    for attempt in range(10):
+        announce(version(1, attempt=attempt))
+    announce(version(2))
+    assert fetch(far, version(2)) < FEW
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_no_order_of_events_leads_to_another_model(seed, leader, far, proxy, ports, rabbit):
     rng = np.random.default_rng(seed)
