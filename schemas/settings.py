@@ -195,8 +195,9 @@ class Settings(Table):
         if self.bits is None or is_rounded or self.secure_aggregation is not None:
             return steps
         if self.bits == "auto" and self.aggregation.strategy in ROBUST:
-            # Coarse steps are right only in the mean. The median of small values would be 0.
-            return (*steps, rounding_to(8))
+            # Equal steps are right only in the mean. A median would keep the errors of small
+            # values, so each value needs a precision that follows its own size.
+            return (*steps, rounding_to(16))
         return (*steps, rounding_to(self.bits))
 
     @property

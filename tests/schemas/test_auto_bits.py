@@ -105,13 +105,12 @@ def test_rounding_comes_after_clipping_and_noise():
     assert 2 < rms(restored[W]) < 2.4
 
 
-def test_a_median_of_updates_keeps_their_small_values():
+def test_a_median_of_updates_keeps_their_small_values_and_zeros():
     steps = Experiment.model_validate(AUTO | {"aggregation": {"strategy": "median"}}).update_steps
-    is_small = np.random.default_rng(99).random((64, 64)) < 0.9
-    delta = np.where(is_small, 0.001, 0.05)
+    delta = np.random.default_rng(99).choice([-0.03, 0, 1e-6, 0.001, 0.05], (64, 64))
     sent = [sent_update(delta, seed, steps) for seed in range(9)]
     median = np.median([transforms.restore(steps, one, spec({W: delta}))[W] for one in sent], 0)
-    assert median[is_small].mean() == pytest.approx(0.001, rel=0.2)
+    np.testing.assert_allclose(median, delta, rtol=0.01)
 
 
 @pytest.mark.parametrize("share", [1e-6, 0.25])
