@@ -65,5 +65,5 @@ class FedFixParameters(Parameters):
             )
 
     def make(self, experiment: Experiment) -> FedFix:
-        """Make FedFix for all clients of the experiment, pooled and resident."""
+        """Make FedFix for all simulated clients and sites of the experiment."""
         return FedFix(Sgd(self.server_learning_rate), experiment.everybody)

@@ -1,1 +1,1 @@
-"""The services that a process can run: worker, resident client and evaluator."""
+"""The services that a process can run: worker, site and evaluator."""

@@ -146,7 +146,7 @@ class EvaluatorService(Service):
             cadence.measured(evaluation)
 
     def _initialise(self, model: GlobalModel) -> None:
-        """Build version 0 for a run that has only resident clients. A run without pooled clients
+        """Build version 0 for a run that has only sites. A run without pooled clients
         has no worker that could build version 0.
         """
         turn = Assignment.to_initialise(model.run, model.plan)

@@ -1,4 +1,4 @@
-"""The service of a resident client. The site trains on its own data, with one turn for each new
+"""The service of a site. It trains on its own data, with one turn for each new
 version.
 
     wait ──a model──┬─ of a run that is over: measure and store it; leave, or wait for the next run
