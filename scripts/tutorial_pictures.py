@@ -33,6 +33,11 @@ const along = document.getElementById('along');
 along.value = 'AXIS';
 along.dispatchEvent(new Event('change'));
 """
+#: In a report.
+BEGIN_AT_COMPARISON = """
+const title = document.getElementById('compared').parentElement.previousElementSibling;
+while (title.previousElementSibling) title.previousElementSibling.remove();
+"""
 #: On the first page of RabbitMQ's UI.
 LOG_IN = """
 document.querySelector('input[name=username]').value = 'admin';
@@ -104,6 +109,10 @@ def step_3(folder: Path) -> None:
     print(reader.types(3, "fluffle results"))
     figure = folder / "runs/methods/report/accuracy-by-time.svg"
     shutil.copy(figure, IMAGES / "tutorial-methods.svg")
+    with chromium(folder) as browser:
+        browser.open(figure.with_name("report.html").as_uri())
+        browser.evaluate(BEGIN_AT_COMPARISON)
+        photograph(browser, "report-compare.png", 836)
 
 
 def step_4(folder: Path) -> None:
