@@ -37,10 +37,14 @@ TOLERANCE = 1e-3
 class Measured(NamedTuple):
     """The result of one run."""
 
-    #: The median time of a round.
-    seconds: float
+    #: The time of each round after the first.
+    seconds: list[float]
     #: As ``Processes.peaks``.
     peaks: Mapping[str, int]
+
+    def __str__(self) -> str:
+        spread = f"{min(self.seconds):.3g} to {max(self.seconds):.3g}"
+        return f"{statistics.median(self.seconds):.3g} ({spread}), {self.peaks['all'] / 1e9:.1f} GB"
 
 
 def main() -> None:
@@ -56,10 +60,10 @@ def main() -> None:
         rounds = told.rounds or min(40, max(4, round(450 / size)))
         for name in (name for name in told.only if size <= PROGRAMS[name].largest):
             found[name].append(measured(PROGRAMS[name], size, rounds, told.folder))
-            print(name, size, *found[name][-1], file=sys.stderr)
-    print_table("seconds for a round (memory of all processes)", sizes)
+            print(name, size, found[name][-1], file=sys.stderr)
+    print_table("seconds for a round, and memory of all processes", sizes)
     for name, runs in found.items():
-        cells = [f"{run.seconds:.3g} ({run.peaks['all'] / 1e9:.1f} GB)" for run in runs]
+        cells = [str(run) for run in runs]
         cells += [""] * (len(sizes) - len(runs))
         title = " ".join([PROGRAMS[name].title, *PROGRAMS[name].package.split("==")[1:]])
         print(f"| {title} | {' | '.join(cells)} |")
@@ -101,7 +105,7 @@ def measured(program: Program, megabytes: float, rounds: int, parent: Path | Non
         if not float((folder / "error").read_text()) < TOLERANCE:
             sys.exit(f"{program.title}: the last model is not the clients' mean")
         times = [float(line) for line in (folder / "times").read_text().split()]
-    seconds = statistics.median(later - earlier for earlier, later in pairwise(times))
+    seconds = [later - earlier for earlier, later in pairwise(times)]
     return Measured(seconds, processes.peaks)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -54,22 +55,29 @@ def _output(command: list[str]) -> str:
     return done.stdout.strip()
 
 
+def _median_and_range(values: list[float]) -> str:
+    return f"{statistics.median(values):.0f} ({min(values):.0f} to {max(values):.0f})"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--updates", type=int, default=6000)
     parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
+    parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
     threads = options.threads
     print(f"{os.cpu_count()} cores, {threads} threads")
-    print("\n| clients | in flight | updates/s | peak RSS |\n| --- | --- | --- | --- |")
+    print("\n| clients | in flight | updates/s | peak RSS, MB |\n| --- | --- | --- | --- |")
     for clients, in_flight in ((100, 50), (1_000, 50), (10_000, 50), (10_000, 1_000)):
-        rate, summary = simulated(
-            threads,
+        settings = (
             *ASYNC,
             *(f"task.clients={clients}", f"participation.concurrency={in_flight}"),
             *(f"experiment.versions={options.updates // 10}", "partition.examples_per_client=6"),
         )
-        print(f"| {clients:,} | {in_flight:,} | {rate:.0f} | {summary['peak_rss_mb']:.0f} MB |")
+        runs = [simulated(threads, *settings) for _ in range(options.runs)]
+        speed = _median_and_range([rate for rate, _ in runs])
+        memory = _median_and_range([summary["peak_rss_mb"] for _, summary in runs])
+        print(f"| {clients:,} | {in_flight:,} | {speed} | {memory} |")
 
 
 if __name__ == "__main__":

@@ -3,8 +3,8 @@ for slow clients.
 
     python benchmarks/stragglers/measure.py [FOLDER]
 
-Makes two runs in FOLDER (default: runs/stragglers), unless they are already there, and draws
-docs/images/async-vs-sync.svg.
+Makes six runs in FOLDER (default: runs/stragglers), unless they are already there, and draws the
+median run of each method into docs/images/async-vs-sync.svg.
 """
 
 from __future__ import annotations
@@ -13,10 +13,14 @@ import sys
 from pathlib import Path
 
 import matplotlib.pyplot as plt
+import pandas as pd
 
 import fluffle as fl
 
 ROOT = Path(__file__).parents[2]
+EXPERIMENT = ROOT / "experiments" / "stragglers.toml"
+SEEDS = (42, 43, 44)
+TARGET = 95
 DEFAULT = {
     "experiment": {"versions": 1000},
     "aggregation": {"strategy": None, "quorum": None, "deadline_s": None},
@@ -31,22 +35,32 @@ RUNS = {
 }
 
 
+def curve_of(run: fl.Run) -> pd.Series:
+    """Returns the accuracy in percent, by the virtual minute. It ends at the target."""
+    history = run.history.dropna(subset="validation_accuracy")
+    curve = 100 * history["validation_accuracy"].set_axis(history["time_s"] / 60)
+    if curve.iloc[-1] < TARGET:
+        sys.exit(f"a run has ended with {curve.iloc[-1]:.1f} %, below the target")
+    return curve
+
+
 def main(folder: Path) -> None:
     plt.rcParams |= {"font.size": 11, "svg.hashsalt": "fluffle", "svg.fonttype": "none"}
     figure, axes = plt.subplots(figsize=(7.6, 3.2), layout="constrained")
     for name, (out, changes, colour) in RUNS.items():
-        experiment = ROOT / "experiments" / "stragglers.toml"
-        run = fl.run(experiment, clock="virtual", out=folder / out, **changes)
-        curve = run.history["validation_accuracy"].dropna()
-        minutes = run.history["time_s"][curve.index] / 60
-        end = minutes.iloc[-1]
-        print(f"{name}: {curve.iloc[-1]:.1%} after {end:.1f} virtual minutes")
-        axes.plot(minutes, curve * 100, color=colour, linewidth=2)
+        runs = [
+            fl.run(EXPERIMENT, clock="virtual", seed=seed, out=folder / f"{out}-{seed}", **changes)
+            for seed in SEEDS
+        ]
+        fastest, median, slowest = sorted(map(curve_of, runs), key=lambda curve: curve.index[-1])
+        end = median.index[-1]
+        print(f"| {name} | {end:.0f} ({fastest.index[-1]:.0f} to {slowest.index[-1]:.0f}) |")
+        axes.plot(median, color=colour, linewidth=2)
         side, down = ("left", -12) if out == "async" else ("right", -40)
         label = f"{name}\n{end:.0f} min"
         place = {"textcoords": "offset points", "ha": side, "va": "top"}
-        axes.annotate(label, (end, 95), (0, down), color=colour, **place)
-    axes.axhline(95, color="#888", linewidth=1, linestyle=":")
+        axes.annotate(label, (end, TARGET), (0, down), color=colour, **place)
+    axes.axhline(TARGET, color="#888", linewidth=1, linestyle=":")
     axes.set(xlabel="virtual time (minutes)", ylabel="accuracy (%)", ylim=(86, 96), xlim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)
     where = ROOT / "docs" / "images" / "async-vs-sync.svg"

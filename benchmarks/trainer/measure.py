@@ -223,8 +223,8 @@ def measure(name: str, rounds: int) -> None:
         cpu = statistics.median(cpu / updates for _, cpu in times[side])
         ratios = [fit / wall for (fit, _), wall in zip(times["fit"], walls, strict=True)]
         against = "" if side == "evaluation" else f"{statistics.median(ratios):.1f} x"
-        wall = statistics.median(walls)
-        print(f"| {side} | {wall:.3f} | {cpu:.3f} | {pipe.recv():.0f} | {against} |")
+        wall = f"{statistics.median(walls):.2f} ({min(walls):.2f} to {max(walls):.2f})"
+        print(f"| {side} | {wall} | {cpu:.2f} | {pipe.recv():.0f} | {against} |")
 
 
 if __name__ == "__main__":

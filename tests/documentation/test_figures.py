@@ -24,12 +24,11 @@ def rows(page: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
 
-def measured(benchmark: str, *first_cells: str) -> float:
-    """The figure at the end of the first row that begins with these cells."""
+def measured(benchmark: str, *first_cells: str) -> list[float]:
+    """The median and range at the end of the first row that begins with these cells."""
     for row in rows(f"benchmarks/{benchmark}/README.md"):
         if tuple(row[: len(first_cells)]) == first_cells:
-            (figure,) = numbers(row[-1])
-            return figure
+            return numbers(row[-1])
     pytest.fail(f"benchmarks/{benchmark}/README.md has no row {first_cells}")
 
 
@@ -46,9 +45,9 @@ def claims(readme: str) -> dict[str, list[list[float]]]:
 
 
 def column(benchmark: str, place: int, *programs: str) -> list[float]:
-    """For each program, the first figure in this column of its first row."""
+    """For each program, the median and range in this column of its first row."""
     first = {row[0]: row for row in reversed(rows(f"benchmarks/{benchmark}/README.md"))}
-    return [numbers(first[program][place])[0] for program in programs]
+    return [figure for program in programs for figure in numbers(first[program][place])[:3]]
 
 
 def times_to_target(concurrency: int) -> list[float]:
@@ -68,29 +67,31 @@ def times_to_target(concurrency: int) -> list[float]:
 @READMES
 def test_the_table_has_the_figures_of_the_benchmarks(readme: str) -> None:
     trainer, fit = (
-        [float(row[1]) for row in rows("benchmarks/trainer/README.md") if row[0] == way]
+        [numbers(row[1]) for row in rows("benchmarks/trainer/README.md") if row[0] == way]
         for way in ("trainer", "fit")
     )
     deployed = ("Fluffle on RabbitMQ", "NVFlare 2.9.0", "Flower, gRPC server 1.42.0")
     assert claims(readme) == {
         "links": [
             column("links", 1, "Fluffle, default", "NVFlare", "Flower, gRPC server"),
-            column("links", 1, "Fluffle, default, 8 bits", "NVFlare, AdaQuant"),
+            column("links", 1, "Fluffle, default, auto", "NVFlare, AdaQuant"),
         ],
         "deployment": [column("deployment", 2, *deployed)],
         "fedbuff": [times_to_target(10), times_to_target(200)],
-        "trainer": [list(pair) for pair in zip(trainer, fit, strict=True)],
-        "simulation": [[measured("simulation", "10,000", "1,000")]],
+        "trainer": [ours + theirs for ours, theirs in zip(trainer, fit, strict=True)],
+        "simulation": [measured("simulation", "10,000", "1,000")],
     }
 
 
 @READMES
 def test_the_picture_and_its_caption_have_the_minutes_of_the_benchmark(readme: str) -> None:
     methods = ("asynchronous, Fluffle's default", "synchronous rounds of 30, FedAvg")
-    minutes = [str(round(measured("stragglers", method))) for method in methods]
+    minutes = [measured("stragglers", method) for method in methods]
     (caption,) = [line for line in text_of(readme).splitlines() if "benchmarks/stragglers" in line]
-    assert re.findall(r"(\d+) (?:minutes|分钟)", caption) == minutes
-    assert re.findall(r">(\d+) min<", text_of("docs/images/async-vs-sync.svg")) == minutes
+    said = re.findall(r"\d+ (?:minutes|分钟)\D+\d+\D+\d+", caption)
+    assert [numbers(one) for one in said] == minutes
+    drawn = re.findall(r">(\d+) min<", text_of("docs/images/async-vs-sync.svg"))
+    assert [float(one) for one in drawn] == [middle for middle, _, _ in minutes]
 
 
 def test_make_bench_runs_what_the_manual_says_and_repeats_the_figures_of_the_readme() -> None:
