@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf, sqrt
-from statistics import median_high
 
 import numpy as np
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.norms import length_of
 from fluffle.aggregator.coordinator.selection import client_order
+from fluffle.aggregator.expected_norm import RANDOM_WALK
 from fluffle.aggregator.strategies.fold import Sum
 from fluffle.base.saved import saved
 from fluffle.schemas import Tensors
@@ -179,20 +179,10 @@ class Recent:
         return np.concatenate([np.zeros(0), *(v[name] for v in self._versions if name in v)])
 
 
-def comparable_length(length: float, examples: float, other_examples: float) -> float:
-    """Returns what a client's length suggests for another client. More examples mean more steps."""
-    return length * sqrt(max(1.0, other_examples / examples))
-
-
 def _usual_length(updates: Iterable[UpdateRecord], group: str, examples: int) -> float:
     """Returns the length that these updates suggest for so many examples; 0 if none has one."""
-    lengths = [
-        comparable_length(update.norms[group], update.examples, examples)
-        for update in updates
-        if update.norms.get(group)
-    ]
-    # Of two, one may be broken in either direction. The doubt is for the new update.
-    return median_high(lengths or [0.0])
+    peers = [(one.norms[group], one.examples) for one in updates if one.norms.get(group)]
+    return RANDOM_WALK.expected(peers, examples) or 0.0
 
 
 def _columns(folds: Sequence[UpdateRecord]) -> dict[str, Sum]:

@@ -37,10 +37,10 @@ import numpy as np
 
 from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.strategies.base import State, Strategy, innermost, model_of
-from fluffle.aggregator.strategies.earlier import first_formula
 from fluffle.aggregator.strategies.fedopt import FedOpt
+from fluffle.aggregator.strategies.first_formula import first_formula
 from fluffle.aggregator.strategies.last_deltas import SAMPLE_BYTES, add_new, with_gone
-from fluffle.aggregator.strategies.memory import LIMITS, Memory, Terms
+from fluffle.aggregator.strategies.memory import LIMITS, CacheLimits, Memory, Terms
 from fluffle.aggregator.strategies.operations import Plain, with_model
 from fluffle.aggregator.strategies.optimizers import Sgd
 from fluffle.aggregator.strategies.paced import PacedKeys
@@ -122,7 +122,7 @@ class Balanced(Plain):
         """Returns the state at version 0. It decides for the whole run whether to remember."""
         if self.obstacle(weights):
             return self.otherwise.init(weights)
-        limits = np.array([self.training, self.capacity(weights)], np.float64)
+        limits = np.array(CacheLimits(self.training, self.capacity(weights)), np.float64)
         return {**with_model(weights), **Trajectory.starting_at(weights).state, LIMITS: limits}
 
     def capacity(self, weights: Tensors) -> int:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace
-from statistics import median
+from typing import NamedTuple
 
 import numpy as np
 
+from fluffle.aggregator.expected_norm import STRAIGHT_LINE
 from fluffle.aggregator.mapped import have_read
 from fluffle.aggregator.strategies.base import State, model_of
 from fluffle.aggregator.strategies.fold import Sum, add_all_scaled, squared_norm
@@ -32,12 +33,27 @@ from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array
 
 UNUSUAL = 3.0
-#: How many clients can train at the same time, and how many deltas may be remembered. The state has
-#: these numbers, because a replay needs those of the run's start, whoever joins later.
+#: The name under which ledgers have stored the ``CacheLimits``.
 LIMITS = "server/course"
 
 #: Deltas, each with its factor in a step.
 Terms = list[tuple[float, Tensors]]
+
+
+class CacheLimits(NamedTuple):
+    """The state has these numbers, because a replay needs those of the run's start, whoever joins
+    later.
+    """
+
+    #: How many clients can train at the same time.
+    training: float
+    #: How many deltas may be remembered.
+    capacity: int
+
+    @classmethod
+    def of(cls, state: State) -> CacheLimits:
+        training, capacity, *_ = state[LIMITS].tolist()  # formula 1 stores further numbers
+        return cls(training, int(capacity))
 
 
 class Memory:
@@ -48,8 +64,7 @@ class Memory:
         self._fades = fades
         self._state = dict(state)
         gone = take_gone(self._state)
-        self.training = float(state[LIMITS][0])
-        self._capacity = int(state[LIMITS][1])
+        self.training, self._capacity = CacheLimits.of(state)
         self._model = model_of(state)
         self.trajectory = Trajectory.of(state).ending_at(self._model)
         #: The entries of the last version.
@@ -129,18 +144,13 @@ class Memory:
         return unusual
 
     def _expected_length(self, entry: str, counting: dict[str, LastDelta]) -> float:
-        """Returns the length of the client's earlier delta, or else the usual one of the others. A
-        client with more examples takes more steps, so its first delta may be longer.
-        """
+        """Returns the length of the client's earlier delta, or else the usual one of the others."""
         if entry in self.before:
             return self.before[entry].facts.length
-        own = counting[entry].facts
-        others = [
-            other.facts.length * max(1.0, own.examples / other.facts.examples)
-            for name, other in counting.items()
-            if name != entry
-        ]
-        return median(others) if others else math.inf
+        others = (last.facts for name, last in counting.items() if name != entry)
+        peers = [(other.length, other.examples) for other in others]
+        expected = STRAIGHT_LINE.expected(peers, counting[entry].facts.examples)
+        return math.inf if expected is None else expected
 
     def _with_examples(self) -> dict[str, LastDelta]:
         entries = sorted((self.before | self._changed).items())

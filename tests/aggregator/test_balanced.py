@@ -159,6 +159,14 @@ def test_one_bad_update_does_no_more_harm_than_in_a_round(bad, length):
     assert errors[-1] < 0.01 * in_a_round
 
 
+@pytest.mark.parametrize(("examples", "is_remembered"), [(1000, True), (10, False)])
+def test_a_first_delta_may_be_as_much_longer_as_its_client_is_larger(examples, is_remembered):
+    strategy = balanced(3)
+    updates = update("a", 1), update("b", 1), update("large", 100, examples)
+    state = step(strategy, strategy.init({KEY: np.zeros(1)}), *updates)
+    assert bool(last_deltas(state)[entry_of("large")].tensors) == is_remembered
+
+
 def test_if_all_clients_answer_for_each_version_the_steps_are_those_of_fedavg():
     strategy = balanced(2)
     state = strategy.init({KEY: np.zeros(1)})

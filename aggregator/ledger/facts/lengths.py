@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from statistics import median_low
 
-from fluffle.aggregator.coordinator.outliers import comparable_length
+from fluffle.aggregator.expected_norm import RANDOM_WALK
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas.codec import one_line
 
@@ -38,7 +38,7 @@ def long_updates(ledger: LedgerReader) -> dict[str, float]:
     usual_examples, usual_first, usual_mean = (median_low(r[i] for r in rows) for i in (1, 2, 3))
     found = {}
     for client, examples, first, mean, _ in rows:
-        limit = comparable_length(FAR_FACTOR, usual_examples, examples)
+        limit = RANDOM_WALK.scale(FAR_FACTOR, usual_examples, examples)
         if min(first / usual_first, mean / usual_mean) > limit:
             found[one_line(client)] = mean / usual_mean
     return dict(sorted(found.items(), key=lambda pair: -pair[1])[:_NAMED])
