@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import unquote
 
 from fluffle.schemas import UserError
 from fluffle.worker.files.folders import (
@@ -20,7 +21,6 @@ from fluffle.worker.files.folders import (
     read_each_part,
     stem_of,
 )
-from fluffle.worker.files.partitioned import cells_in_path, partitioned_paths
 from fluffle.worker.files.sheets import ColumnRequest
 
 _TEXTS = (".csv", ".tsv")
@@ -30,6 +30,10 @@ TABLE_SUFFIXES = (_TEXTS, (".tab", *packed([*_TEXTS, ".tab"])), _WORKBOOKS, pack
 PARQUET_SUFFIXES = ((".parquet",), (".pq", *packed([".parquet", ".pq"])))
 #: Files in which Spark and Dask save one table: part-00000-5f1….parquet, part.0.parquet.
 _PIECE = re.compile(r"part(?:-\d{5}\b|\.\d+$).*")
+
+#: Spark and pandas save a column in the names of folders, such as ``site=north``. This is the value
+#: for the rows whose cell is empty.
+_EMPTY = "__HIVE_DEFAULT_PARTITION__"
 
 
 class TableSource(NamedTuple):
@@ -92,3 +96,21 @@ def source_of(
         check_clients(choice.files, read_each_part)
     are_pieces = all(_PIECE.fullmatch(stem_of(file)) for file in choice.files)
     return TableSource(path, choice, None, by_file=not are_pieces)
+
+
+def partitioned_paths(folder: Path) -> Iterator[Path]:
+    """Yields what a folder contains. For a subfolder ``COLUMN=VALUE``, yields what it contains."""
+    for path in inside(folder):
+        if path.is_dir() and "=" in path.name:
+            yield from partitioned_paths(path)
+        else:
+            yield path
+
+
+def cells_in_path(file: Path, top: Path) -> dict[str, str]:
+    """Returns the cell that all rows of a file have, for each column that its folders name."""
+    cells = {}
+    for folder in file.relative_to(top).parts[:-1]:
+        column, _, value = folder.partition("=")
+        cells[unquote(column)] = "" if value == _EMPTY else unquote(value)
+    return cells

@@ -33,9 +33,10 @@ from fluffle.schemas.studies import (
 )
 from fluffle.schemas.tables.data import FOLD
 from fluffle.schemas.variation import Variation
-from fluffle.sites.runnable import check_runnable
 from fluffle.sites.survey import request_for
 from fluffle.worker.site.policy import SitePolicy
+from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.registry import class_in_file
 from fluffle.worker.tasks.same_task import SHORT
 
 _log = logging.getLogger(__name__)
@@ -218,3 +219,28 @@ def _answer(standings: Standings | None, study: Study) -> Answer:
     if standings is not None and standings.closed:
         return Answer("refused", f"the site {printable(standings.closed, MAX_REASON)}")
     return Answer(NO_ANSWER)
+
+
+def check_runnable(plan: Plan, file: Path, kind: str) -> None:
+    """Raises: UserError if no site could train the class ``kind`` of this file with this plan."""
+    training = plan.training
+    if training.engine == "auto":
+        raise UserError("training.engine = 'auto' works only with fluffle run. Remove this key.")
+    algorithms = {
+        "aggregation.strategy": plan.asks,
+        "training.algorithm": training.algorithm,
+        "training.proximal_mu": training.proximal_mu,
+    }
+    for key, is_set in algorithms.items():
+        if is_set and _is_array_task(file, kind):
+            raise UserError(
+                f"{key} changes the steps of a training, but {kind} is an ArrayTask, which makes "
+                "its own steps. Change this key, or use a Keras model or a TorchTask."
+            )
+
+
+def _is_array_task(file: Path, kind: str) -> bool:
+    try:
+        return issubclass(class_in_file(f"{file}:{kind}"), ArrayTask)
+    except UserError:  # an organiser need not have the task's packages
+        return False
