@@ -97,7 +97,7 @@ test-fast: $(DEV) ## Run the quick tests that need neither a server nor TensorFl
 	@$(BIN)/pytest -n $(PARALLEL) -m 'not slow and not nightly and not rabbitmq and not tensorflow' $(TESTS) $(ARGS)
 
 coverage: install ## Measure which branches CI's tests reach, and which only the nightly tests reach (hours)
-	@scripts/coverage
+	@$(BIN)/python scripts/coverage
 
 test-brokers: $(DEV) broker ## Test with several versions of RabbitMQ (hours; VERSIONS="own 3.13 4.3" SUITES="broker … chaos")
 	@VERSIONS="$(VERSIONS)" SUITES="$(SUITES)" FAULTS=$(FAULTS) SEED=$(SEED) ARGS="$(ARGS)" scripts/test-brokers
