@@ -44,6 +44,7 @@ from fluffle.aggregator.coordinator.effects import (
     Unmask,
 )
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
+from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.disk_space import space_for_updates
 from fluffle.aggregator.earlier import join_by_update, stillness_of_transfer, warn_if_unchecked
 from fluffle.aggregator.intake import Intake, Unusable
@@ -415,7 +416,7 @@ class Leader:
             return self._senders.may_speak_for(client, sender)
         # A simulated device that drops out does not take its report back.
         is_reliable = experiment.devices is None or experiment.participation.mode == "cohort"
-        is_at_work = event.kind == "training" and client.isdecimal() and is_reliable
+        is_at_work = event.kind == "training" and not is_site(client) and is_reliable
         return is_at_work and self._senders.may_speak_for(None, sender)
 
     def _seen_in(self, message: FromWorker) -> Literal["ledger", "buffer"] | None:
@@ -490,7 +491,7 @@ class Leader:
                 ledger.save_buffer(effect, self._intake.unacked, elapsed_s)
                 self._intake.ack()
             case RejectBuffer(client, reason):
-                ledger.reject_buffer(reason, "" if client.isdecimal() else client)
+                ledger.reject_buffer(reason, client if is_site(client) else "")
                 _log.warning(f"rejected the first update of {client} ({reason}: {REASONS[reason]})")
             case RecordDeparture(site):
                 ledger.record_departure(site)

@@ -370,7 +370,7 @@ class AggregatorService:
             self._arrival,
             # The duration of a turn. Under the virtual clock, ``slot_s`` includes the client's
             # transfers.
-            lambda fold: fold.slot_s if self._run.clock == "virtual" else fold.train_s,
+            lambda record: record.slot_s if self._run.clock == "virtual" else record.train_s,
             self._absent,
         )
 

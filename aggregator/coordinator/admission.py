@@ -19,6 +19,7 @@ from fluffle.aggregator.coordinator.lora_ranks import widened
 from fluffle.aggregator.coordinator.norms import finite, norms_of
 from fluffle.aggregator.coordinator.outliers import Recent
 from fluffle.aggregator.coordinator.reasons import REASONS
+from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.extras import with_extras
 from fluffle.base.saved import saved
@@ -166,12 +167,11 @@ class UpdateAdmission:
         record = UpdateRecord.of(update, version - update.base_version, norms)
         if self._compares_in_buffer:
             self.recent.note(record)
-        is_site = not update.client.isdecimal()
         if self.recent.too_long(record, model):
-            if is_site:
+            if is_site(update.client):
                 self._too_long[update.client] += 1
             return "too_long"
-        if is_site:
+        if is_site(update.client):
             self.residents[update.client] = update.base_version
             del self._too_long[update.client]
         return AdmittedUpdate(update, record)
@@ -282,7 +282,7 @@ def own_id(update_id: str, run_id: str, client: str, turn: int, base_version: in
     is made from the client and the turn. For a site, the id is made from the site, the version and
     the attempt.
     """
-    if client.isdecimal():
+    if not is_site(client):
         return update_id == assignment_id(run_id, turn, client)
     return turn > 0 and update_id == resident_update_id(run_id, client, base_version, turn - 1)
 
@@ -327,13 +327,13 @@ def check_initial(tensors: Tensors) -> None:
 
 def _is_stranger(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
     """Returns whether the message is from a site that the run does not list."""
-    return not message.client.isdecimal() and message.client not in rules.residents
+    return is_site(message.client) and message.client not in rules.residents
 
 
 def _is_itself(message: ClientUpdate | ClientFailed, rules: Rules) -> bool:
     """Returns whether the client exists and the update's id belongs to this client."""
     name = message.client
-    if name.isdecimal() and not (str(int(name)) == name and int(name) < rules.clients):
+    if not is_site(name) and not (str(int(name)) == name and int(name) < rules.clients):
         return False
     return own_id(message.update_id, rules.run.run_id, name, message.turn, message.base_version)
 

@@ -59,8 +59,8 @@ class Buffer:
         self._recorded = list(checkpoint.buffered)
         self._fresh: list[UpdateRecord] = []
         self._quorum = quorum
-        self._examples = sum(fold.examples for fold in self._recorded)
-        self._clients = {fold.client for fold in self._recorded}
+        self._examples = sum(record.examples for record in self._recorded)
+        self._clients = {record.client for record in self._recorded}
         #: Updates that the strategy has not summed yet, each with its staleness. ``_together``: how
         #: many updates are summed in one call.
         self._unsummed: list[tuple[ClientUpdate, int]] = []
@@ -120,7 +120,7 @@ class Buffer:
     @property
     def clients(self) -> list[str]:
         """The client of each update in the buffer."""
-        return [fold.client for fold in self.records]
+        return [record.client for record in self.records]
 
     def start(self, weights: Tensors) -> None:
         """Make the strategy's first state from the weights of version 0."""
@@ -132,15 +132,15 @@ class Buffer:
         size = sum(DTYPES[dtype].itemsize * math.prod(s) for dtype, s in self.expected.values())
         self._together = _TOGETHER_BYTES // max(1, size)
 
-    def add(self, update: ClientUpdate, fold: UpdateRecord) -> None:
+    def add(self, update: ClientUpdate, record: UpdateRecord) -> None:
         """Add an update to the buffer."""
-        self._fresh.append(fold)
-        self._examples += fold.examples
-        self._clients.add(fold.client)
+        self._fresh.append(record)
+        self._examples += record.examples
+        self._clients.add(record.client)
         if self._in_client_order:
             self._waiting[update.update_id] = update
         else:
-            self._accept(update, fold.staleness)
+            self._accept(update, record.staleness)
 
     def _accept(self, update: ClientUpdate, staleness: int) -> None:
         if self._summing is None:
@@ -169,7 +169,7 @@ class Buffer:
         """
         assert self._masked is not None
         pairs = zip(self.records, self._masked.members(self.state), strict=True)
-        return [Member(f.update_id, f.client, weight, seal) for f, (weight, seal) in pairs]
+        return [Member(one.update_id, one.client, weight, seal) for one, (weight, seal) in pairs]
 
     def words(self) -> int:
         """Returns how many values the helper's sum of masks must have."""
@@ -181,7 +181,7 @@ class Buffer:
         assert self._masked is not None
         self._state = self._masked.unmask(self.state, masks)
 
-    def record(self) -> list[UpdateRecord]:
+    def take_unrecorded(self) -> list[UpdateRecord]:
         """Returns the updates that the ledger has not recorded yet. The caller must record them,
         because the buffer does not return them again.
         """
@@ -199,7 +199,7 @@ class Buffer:
         evaluations: the evaluations that the strategy has not received yet. now: the run's time.
         """
         self.closed = self.records
-        staleness = {fold.update_id: fold.staleness for fold in self.closed}
+        staleness = {record.update_id: record.staleness for record in self.closed}
         for update in sorted(self._waiting.values(), key=lambda u: client_order(u.client)):
             self._accept(update, staleness[update.update_id])
         self._state = with_evaluations(self._strategy, self.state, evaluations)

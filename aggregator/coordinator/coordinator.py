@@ -197,8 +197,8 @@ class Coordinator:
         )
         states = checkpoint.states if self._plan.keeps_state else None
         self._selector = selector or Selector(experiment)
-        for version, folds in checkpoint.history:
-            self._selector.observe(version, folds)
+        for version, records in checkpoint.history:
+            self._selector.observe(version, records)
         self.turns = Turns(
             experiment,
             run,
@@ -410,11 +410,11 @@ class Coordinator:
         yield from self._make_first_version(weights, [UpdateRecord.of(update, 0)], now)
 
     def _make_first_version(
-        self, weights: Tensors, folds: list[UpdateRecord], now: float
+        self, weights: Tensors, records: list[UpdateRecord], now: float
     ) -> Iterator[Effect]:
         self.buffer.start(weights)
         self.phase = "running"
-        yield MakeVersion(0, self.buffer.state, "initial", folds, self.turns.resume_from)
+        yield MakeVersion(0, self.buffer.state, "initial", records, self.turns.resume_from)
         yield self._publish()
         self._timers.restart_deadline(now)
 
@@ -715,7 +715,7 @@ class Coordinator:
 
     def _step(self, closed_by: str, now: float) -> Iterator[Effect]:
         at_s = self.elapsed_s(now)
-        folds = self.buffer.step(self._unheard, at_s)
+        records = self.buffer.step(self._unheard, at_s)
         heard = [version for version, _ in self._unheard]
         self._unheard = []
         self.version += 1
@@ -734,7 +734,7 @@ class Coordinator:
         publish = None if is_last else self._publish()
         model = None if publish is None else publish.model
         step_s = at_s if uses_time(self._strategy) else None
-        yield MakeVersion(self.version, state, closed_by, folds, turn, heard, model, step_s)
+        yield MakeVersion(self.version, state, closed_by, records, turn, heard, model, step_s)
         if publish is None:
             yield from self._end(f"{self.version} versions made", now)
         else:
@@ -762,10 +762,10 @@ class Coordinator:
 
     def _save_buffer(self) -> Iterator[Effect]:
         self._timers.release()
-        folds = self.buffer.record()
+        records = self.buffer.take_unrecorded()
         turn = self.turns.resume_from
         whole = not is_built_in(self.experiment)
-        yield SaveBuffer(self.buffer.state, folds, self.buffer.waiting, turn, whole)
+        yield SaveBuffer(self.buffer.state, records, self.buffer.waiting, turn, whole)
 
     def _publish(self, final: bool = False) -> Publish:
         tensors = broadcast_of(self._strategy, self.buffer.state)

@@ -101,7 +101,7 @@ class MakeVersion:
     state: State
     closed_by: str
     #: The updates that the ledger has not recorded yet.
-    folds: Sequence[UpdateRecord]
+    records: Sequence[UpdateRecord]
     #: The number of the next turn.
     turn: int
     #: Versions whose evaluations the strategy has received since the last version.
@@ -117,7 +117,7 @@ class SaveBuffer:
     """Make a partial checkpoint. Store the open buffer, then ack the buffer's updates."""
 
     state: State
-    folds: Sequence[UpdateRecord]
+    records: Sequence[UpdateRecord]
     #: Updates that will be aggregated when the buffer closes, in the order of their clients. Only
     #: deterministic cohorts have such updates.
     waiting: Sequence[ClientUpdate]

@@ -73,17 +73,17 @@ class Recent:
         self._medians: dict[str, float] = {}
         self._scales: dict[str, float] = {}
         self._model_length: float | None = None
-        for folds in versions:
-            self.add(folds)
+        for records in versions:
+            self.add(records)
 
-    def add(self, folds: Sequence[UpdateRecord]) -> None:
+    def add(self, records: Sequence[UpdateRecord]) -> None:
         """Add the updates of a new version."""
-        folds = [fold for fold in folds if fold.turn > 0]
-        self._versions.append(_columns(folds))
-        self._clients.append({fold.client for fold in folds})
+        records = [record for record in records if record.turn > 0]
+        self._versions.append(_columns(records))
+        self._clients.append({record.client for record in records})
         if len(self._firsts) < FIRSTS:
-            for fold in sorted(folds, key=lambda fold: client_order(fold.client)):
-                self.note(fold)
+            for record in sorted(records, key=lambda record: client_order(record.client)):
+                self.note(record)
         self._medians.clear()
         self._scales.clear()
         self._model_length = None
@@ -185,10 +185,10 @@ def _usual_length(updates: Iterable[UpdateRecord], group: str, examples: int) ->
     return RANDOM_WALK.expected(peers, examples) or 0.0
 
 
-def _columns(folds: Sequence[UpdateRecord]) -> dict[str, Sum]:
+def _columns(records: Sequence[UpdateRecord]) -> dict[str, Sum]:
     """Returns the updates' numbers of examples, and their norms for each group of tensors."""
-    columns: dict[str, list[float]] = {_EXAMPLES: [fold.examples for fold in folds]}
-    for fold in folds:
-        for group, norm in fold.norms.items():
+    columns: dict[str, list[float]] = {_EXAMPLES: [record.examples for record in records]}
+    for record in records:
+        for group, norm in record.norms.items():
             columns.setdefault(group, []).append(norm)
     return {name: np.array(values, np.float64) for name, values in columns.items()}

@@ -8,6 +8,7 @@ from typing import TypeVar
 import numpy as np
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.mechanisms.noise import uniforms
 from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection, learns
 from fluffle.aggregator.selections.registry import make_selection
@@ -44,7 +45,7 @@ class Selector:
         experiment: Experiment,
         selection: Selection | None = None,
         arrival: Arrival | None = None,
-        duration: Callable[[UpdateRecord], float] = lambda fold: fold.train_s,
+        duration: Callable[[UpdateRecord], float] = lambda record: record.train_s,
         absent: Callable[[float], Collection[str]] | None = None,
     ) -> None:
         """selection: the rule for choosing clients. Default: the experiment's selection. arrival: a
@@ -82,11 +83,11 @@ class Selector:
         """Whether the selection learns from the updates of each version."""
         return learns(self.selection)
 
-    def observe(self, version: int, folds: Iterable[UpdateRecord]) -> None:
+    def observe(self, version: int, records: Iterable[UpdateRecord]) -> None:
         """Pass the updates of a new version to the selection."""
         self._nobody_until = -NEVER
         if self.learns:
-            counted = [self._counted(version, fold) for fold in folds if fold.turn > 0]
+            counted = [self._counted(version, record) for record in records if record.turn > 0]
             self._guarded(lambda: self.selection.observe(version, counted))
 
     def admits(self, client: str, version: int, in_buffer: set[str]) -> bool:
@@ -161,14 +162,14 @@ class Selector:
             times = (self._arrival(client, now) for client in clients)
             self._nobody_until = min(self._nobody_until, *times, NEVER)
 
-    def _counted(self, version: int, fold: UpdateRecord) -> Counted:
+    def _counted(self, version: int, record: UpdateRecord) -> Counted:
         return Counted(
-            fold.client,
+            record.client,
             version,
-            fold.base_version,
-            fold.examples,
-            fold.metrics,
-            self._duration(fold),
+            record.base_version,
+            record.examples,
+            record.metrics,
+            self._duration(record),
         )
 
     def _guarded(self, action: Callable[[], T]) -> T:
@@ -177,7 +178,7 @@ class Selector:
     def _check(self, chosen: Sequence[str], size: int, may: Callable[[str], bool]) -> None:
         """Check that the selection has chosen only allowed clients."""
         known = len(set(chosen)) == len(chosen) <= size
-        if not known or not all(isinstance(c, str) and c.isdecimal() and may(c) for c in chosen):
+        if not known or not all(isinstance(c, str) and not is_site(c) and may(c) for c in chosen):
             raise UserError(
                 f"The selection {type(self.selection).__name__} chose {chosen[:5]}. A selection "
                 f"must choose at most {size} clients, all different, from moment.candidates."
@@ -186,4 +187,4 @@ class Selector:
 
 def client_order(client: str) -> tuple[int, str]:
     """Returns a sort key for client ids. Numbers come first, sorted by value, then names."""
-    return (int(client), "") if client.isdecimal() else (2**62, client)
+    return (2**62, client) if is_site(client) else (int(client), "")

@@ -29,7 +29,7 @@ _OPTIONAL_TABLE = (
 
 
 def insert_folds(
-    db: sqlite3.Connection, folds: Sequence[UpdateRecord], position: int, sizes: Mapping[str, int]
+    db: sqlite3.Connection, records: Sequence[UpdateRecord], position: int, sizes: Mapping[str, int]
 ) -> None:
     """Record updates that are in the open buffer. position: the place of the first of these updates
     in the buffer.
@@ -41,14 +41,14 @@ def insert_folds(
         f"INSERT INTO updates (disposition, {', '.join(columns)})"
         f" VALUES ('buffered', {', '.join('?' * len(columns))})",
         (
-            (*_values(fold), position + i, sizes.get(fold.update_id, 0))
-            for i, fold in enumerate(folds)
+            (*_values(record), position + i, sizes.get(record.update_id, 0))
+            for i, record in enumerate(records)
         ),
     )
     rows = [
-        (fold.update_id, facts.to_json(optional))
-        for fold in folds
-        if (optional := fold.optional_facts())
+        (record.update_id, facts.to_json(optional))
+        for record in records
+        if (optional := record.optional_facts())
     ]
     if rows:
         db.execute(_OPTIONAL_TABLE)
@@ -102,6 +102,6 @@ def _select(db: sqlite3.Connection, where: str, *parameters: object) -> list[Upd
     return records
 
 
-def _values(fold: UpdateRecord) -> list[Any]:
+def _values(record: UpdateRecord) -> list[Any]:
     """Returns the update's values, in the order of ``COLUMNS``."""
-    return [json.dumps(v) if type(v) is dict else v for v in _fields(fold)]
+    return [json.dumps(v) if type(v) is dict else v for v in _fields(record)]

@@ -156,7 +156,7 @@ class Ledger(RunEntry):
         entries = self._cache.write_new(made.state, made.version, self.epoch)
         places = self._archived()
         with self._transaction():
-            self._add_folds(made.folds, sizes, places)
+            self._add_records(made.records, sizes, places)
             self._db.execute(
                 "UPDATE updates SET disposition = 'counted', version = ?"
                 " WHERE version IS NULL AND disposition = 'buffered'",  # uses the index on versions
@@ -203,7 +203,7 @@ class Ledger(RunEntry):
         file = self.store.write("buffer", version, self.epoch, sums) if sums else ""
         places = self._archived()
         with self._transaction():
-            self._add_folds(saved.folds, sizes, places)
+            self._add_records(saved.records, sizes, places)
             self._db.executemany(
                 "INSERT OR IGNORE INTO waiting VALUES (?, ?)",
                 [(update.update_id, encode(update)) for update in saved.waiting],
@@ -393,7 +393,7 @@ class Ledger(RunEntry):
         """
         places = self._archived()
         with self._transaction():
-            self._add_folds(unused, sizes, places)
+            self._add_records(unused, sizes, places)
             self._db.execute(
                 "UPDATE updates SET disposition = 'unused' WHERE disposition = 'buffered'"
             )
@@ -432,15 +432,15 @@ class Ledger(RunEntry):
     def _archived(self) -> dict[str, Place]:
         return {} if self._archive is None else self._archive.sync()
 
-    def _add_folds(
-        self, folds: Sequence[UpdateRecord], sizes: Mapping[str, int], places: Mapping[str, Place]
+    def _add_records(
+        self, records: Sequence[UpdateRecord], sizes: Mapping[str, int], places: Mapping[str, Place]
     ) -> None:
         position = self.count("updates WHERE version IS NULL AND disposition = 'buffered'")
-        insert_folds(self._db, folds, position, sizes)
+        insert_folds(self._db, records, position, sizes)
         insert_states(self._db, self._new_states)
         self._new_states = {}
         if self._archive is not None:
             self._db.executemany(
                 "INSERT INTO kept VALUES (?, ?, ?, ?, ?)",
-                [(f.update_id, *places[f.update_id]) for f in folds],
+                [(record.update_id, *places[record.update_id]) for record in records],
             )

@@ -184,7 +184,7 @@ def test_clients_that_have_failed_on_a_broken_worker_stay_in_the_round() -> None
             driver.give(failure(driver.turn()).model_copy(update={"worker": "broken"}))
         # When another worker can train, then the failed clients get new turns
         assert none(MakeVersion, driver.give(to=slow_turn))
-    assert len(only(MakeVersion, driver.give()).folds) + 4 == 6  # four were saved before
+    assert len(only(MakeVersion, driver.give()).records) + 4 == 6  # four were saved before
     assert {record.client for record in driver.coordinator.buffer.closed} == set("012345")
 
 

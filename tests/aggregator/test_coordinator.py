@@ -168,7 +168,7 @@ def test_the_quorum_closes_the_buffer_and_every_arrival_opens_a_new_turn() -> No
         assert len(driver.assigned(effects)) == 1
     effects = driver.give()
     made = only(MakeVersion, effects)
-    assert (made.version, made.closed_by, len(made.folds)) == (1, "quorum", 3)
+    assert (made.version, made.closed_by, len(made.records)) == (1, "quorum", 3)
     assert only(Publish, effects).model.version == 1
     order = [type(effect) for effect in effects]
     assert order.index(MakeVersion) < order.index(Publish) < order.index(Assign)
@@ -199,7 +199,7 @@ def test_the_deadline_fires_without_traffic_and_steps_with_what_there_is() -> No
     assert none(MakeVersion, driver.wait(9.9))
     effects = driver.wait(0.2)
     made = only(MakeVersion, effects)
-    assert (made.closed_by, len(made.folds)) == ("deadline", 1)
+    assert (made.closed_by, len(made.records)) == ("deadline", 1)
 
 
 def test_an_empty_deadline_extends_and_republishes_less_and_less_often() -> None:
@@ -298,7 +298,7 @@ def test_one_that_comes_back_to_hands_that_may_hold_only_one_is_recorded_at_once
     # When no more than one may be held from now on
     effects = driver.coordinator.hold_at_most(1)
     # Then the ledger gets both at once, so that no other update waits until the end of hold_s
-    assert len(only(SaveBuffer, effects).folds) == 2
+    assert len(only(SaveBuffer, effects).records) == 2
     effects = driver.give(update, seen_in="buffer")
     assert [type(effect) for effect in effects] == [Hold, CallAt]
 
@@ -309,7 +309,7 @@ def test_staleness_is_counted_and_bounded() -> None:
     older = driver.update()
     driver.give()
     made = only(MakeVersion, driver.give(old))
-    assert made.folds[0].staleness == 1
+    assert made.records[0].staleness == 1
     assert only(Reject, driver.give(older)).reason == "too_stale"
 
 
@@ -580,19 +580,19 @@ def test_a_partial_checkpoint_is_taken_when_many_are_held_or_for_long() -> None:
     )
     for _ in range(3):
         assert none(SaveBuffer, driver.give())
-    assert len(only(SaveBuffer, driver.give()).folds) == 4
+    assert len(only(SaveBuffer, driver.give()).records) == 4
     driver.give()
     assert none(SaveBuffer, driver.wait(59))
     saved = only(SaveBuffer, driver.wait(1))
-    assert len(saved.folds) == 1
-    assert len(only(MakeVersion, driver.give()).folds) == 1
+    assert len(saved.records) == 1
+    assert len(only(MakeVersion, driver.give()).records) == 1
 
 
 def test_pausing_saves_what_the_ledger_does_not_know() -> None:
     driver = Driver()
     assert driver.coordinator.pause() == []
     driver.give()
-    assert len(only(SaveBuffer, driver.coordinator.pause()).folds) == 1
+    assert len(only(SaveBuffer, driver.coordinator.pause()).records) == 1
     assert driver.coordinator.pause() == []
 
 
@@ -604,13 +604,13 @@ def test_a_restart_publishes_the_current_version_and_goes_on_with_the_buffer() -
     saved = only(SaveBuffer, before.coordinator.pause())
     # When it is resumed
     checkpoint = Checkpoint(
-        version=0, state=saved.state, turn=saved.turn, buffered=list(saved.folds)
+        version=0, state=saved.state, turn=saved.turn, buffered=list(saved.records)
     )
     after = Driver(checkpoint=checkpoint, aggregation={"quorum": 3, "strategy": "fedavg"})
     assert only(Publish, after.log).model.version == 0
     # Then the third update closes it, and all three count
     made = only(MakeVersion, after.give(tensors=weights(6.0)))
-    assert len(made.folds) == 1
+    assert len(made.records) == 1
     assert np.allclose(made.state["model/trainable/0"], (1 + 5 + 6) / 3)
 
 
@@ -621,7 +621,7 @@ def test_a_restarted_cohort_has_the_same_turns_less_those_that_contributed() -> 
     done = before.update()
     before.give(done)
     saved = only(SaveBuffer, before.coordinator.pause())
-    checkpoint = Checkpoint(state=saved.state, turn=saved.turn, buffered=list(saved.folds))
+    checkpoint = Checkpoint(state=saved.state, turn=saved.turn, buffered=list(saved.records))
     after = Driver(checkpoint=checkpoint, **tables)
     assert set(after.open) == set(issued) - {done.update_id}
 

@@ -82,7 +82,7 @@ def test_a_quorum_of_residents_makes_a_version_without_a_single_assignment() -> 
     sites.send("hospital-7")
     effects = sites.send("lab-3")
     # Then there is a version, which is published, and nobody was given a turn
-    assert [fold.client for fold in only(MakeVersion, effects).folds] == ["hospital-7", "lab-3"]
+    assert [one.client for one in only(MakeVersion, effects).records] == ["hospital-7", "lab-3"]
     assert only(Publish, effects).model.version == 1
     assert none(Assign, sites.log)
 
@@ -191,7 +191,7 @@ def test_a_stale_update_of_a_resident_is_welcome_up_to_max_staleness() -> None:
     for _ in range(2):
         sites.send("hospital-7")
     effects = sites.send("lab-3", base_version=1)
-    assert only(MakeVersion, effects).folds[0].staleness == 1
+    assert only(MakeVersion, effects).records[0].staleness == 1
     assert only(Reject, sites.send("lab-3", base_version=1)).reason == "too_stale"
 
 

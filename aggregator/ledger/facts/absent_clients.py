@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from itertools import chain, islice
 
 from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
+from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.ledger.facts.failed_clients import FailedClient
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas.messages import client_of
@@ -41,7 +42,7 @@ def absent_clients(ledger: LedgerReader, failed: Sequence[FailedClient]) -> list
     pooled = experiment.task.clients
 
     def exists(client: str) -> bool:
-        return int(client) < pooled if client.isdecimal() else client in experiment.residents
+        return client in experiment.residents if is_site(client) else int(client) < pooled
 
     reasons = dict.fromkeys(experiment.residents, "no update arrived") | _reasons(ledger)
     reasons |= {one.client: FAILED for one in failed}
@@ -52,7 +53,7 @@ def absent_clients(ledger: LedgerReader, failed: Sequence[FailedClient]) -> list
         if len(group.clients) < _NAMED or group.reason == FAILED:
             group.clients.append(client)
     # A run may have millions of clients, so the others are counted and not listed.
-    known = {c for c in chain(present, reasons) if c.isdecimal() and exists(c)}
+    known = {c for c in chain(present, reasons) if not is_site(c) and exists(c)}
     if len(known) < pooled:
         others = (client for client in map(str, range(pooled)) if client not in known)
         reason = f"{NOT_CHOSEN}, or not available"

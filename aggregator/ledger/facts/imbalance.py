@@ -6,6 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from itertools import pairwise
 
+from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.strategies.counted import Counted, weights_of
 from fluffle.aggregator.strategies.extras import is_built_in
@@ -88,7 +89,7 @@ def _are_far(first: float, second: float) -> bool:
 
 def _absence(ledger: LedgerReader, client: str, updates: list[Counted]) -> str:
     """Returns a sentence if the client is a site that has left, or seems to have; otherwise ""."""
-    if client.isdecimal():
+    if not is_site(client):
         return ""
     own = [update.version for update in updates if update.client == client]
     end = updates[-1].version

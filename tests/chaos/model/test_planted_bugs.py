@@ -45,14 +45,14 @@ def acks_before_the_commit(patch: pytest.MonkeyPatch) -> None:
 
 def dedupes_outside_the_transaction(patch: pytest.MonkeyPatch) -> None:
     """Which updates are in is one transaction, and what was made of them the next."""
-    add_folds = Ledger._add_folds
+    add_records = Ledger._add_records
 
     def planted(self: Ledger, *arguments: Any) -> None:
-        add_folds(self, *arguments)
+        add_records(self, *arguments)
         self._db.execute("COMMIT")
         self._db.execute("BEGIN IMMEDIATE")
 
-    patch.setattr(Ledger, "_add_folds", planted)
+    patch.setattr(Ledger, "_add_records", planted)
 
 
 def acks_turns_before_the_confirm(patch: pytest.MonkeyPatch) -> None:
