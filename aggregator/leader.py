@@ -185,14 +185,14 @@ class Leader:
         self._execute(self.coordinator.start(self._clock(), initial), None)
         self._hold_at_most = self._intake.begin()
         if self._experiment.has_site_rounds and self.coordinator.run.epoch > 1:
-            self._await_reports()
+            self.coordinator.on_disconnected(self._clock())
         self._execute(self.coordinator.hold_at_most(self._hold_at_most), None)
 
-    def go_on(self, model: GlobalModel) -> None:
+    def resume(self, model: GlobalModel) -> None:
         """Instead of ``start``: continue with this model, after a simulation has put back the state
         of a checkpoint.
         """
-        self._execute([Publish(model), *self.coordinator.go_on()], None)
+        self._execute([Publish(model), *self.coordinator.resume()], None)
 
     def pump(self, timeout_s: float) -> bool:
         """Carry out actions that are due, or handle one message. Returns False if no action was due
@@ -206,7 +206,7 @@ class Leader:
             return self._await_masks(self._asked, timeout_s)
         if now >= self.call_at:
             if self._experiment.has_site_rounds and not self._port.hears():
-                self._await_reports()
+                self.coordinator.on_disconnected(self._clock())
             self._execute(self.coordinator.on_timer(now), None)
             return True
         delivery = self._port.receive(min(self.call_at - now, timeout_s))
@@ -214,12 +214,6 @@ class Leader:
             self._on_delivery(delivery)
             self._states.forget_update()
         return delivery is not None
-
-    def _await_reports(self) -> None:
-        """While the aggregator cannot hear the sites, their silence is no dropout. A round that
-        went on without them would reject their trainings.
-        """
-        self.coordinator.attendance.cannot_hear(self._clock())
 
     def _await_masks(self, asked: UnmaskRequest, timeout_s: float) -> bool:
         """Receive only the helper's answer, and no updates, because a closed buffer must not
@@ -262,7 +256,8 @@ class Leader:
             observer.end(self.outcome or "stopped")
 
     def _say_what_decides(self, evaluation: Evaluation) -> None:
-        if not self._said_lack and (lack := self.coordinator.stopping.lacks(evaluation)):
+        stopping = self.coordinator.evaluations.stopping
+        if not self._said_lack and (lack := stopping.lacks(evaluation)):
             self._said_lack = True
             _log.warning("%s", lack)
         yardstick = yardstick_of(evaluation.worker)
@@ -276,7 +271,7 @@ class Leader:
             )
             if self._experiment.experiment.target_accuracy and "accuracy" not in evaluation.metrics:
                 _log.warning("experiment.target_accuracy has no effect: sites share no accuracy")
-        elif self.coordinator.stopping.decides_on_test(evaluation):
+        elif stopping.decides_on_test(evaluation):
             _log.warning(
                 "target_accuracy and patience use the test examples in this run. To use separate "
                 "examples, set task.validation, or add a method validation() to the task."
@@ -324,7 +319,7 @@ class Leader:
             if message.run == self.coordinator.run:
                 self._hear_of_loss(site, envelope)
             if RATIONED in envelope.headers:
-                self.coordinator.pacing.ration()
+                self.coordinator.on_rationed()
             if NO_EVALUATIONS in envelope.headers and message.run == self.coordinator.run:
                 self._hear_of_last_evaluation(site)
         if isinstance(message, ClientUpdate):
@@ -374,7 +369,7 @@ class Leader:
                 warn_if_unchecked(event, envelope.headers)
 
     def _hear_of_last_evaluation(self, site: str) -> None:
-        if self.coordinator.site_means.expect_no_more(site):
+        if self.coordinator.on_last_evaluation(site):
             _log.warning(
                 f"{site} measures no further version, because its approved evaluations are used "
                 "up. For more, the site runs fluffle site approve again, with --evaluations"

@@ -26,7 +26,11 @@ STARTING_S = 600.0
 class Attendance:
     """Keeps the states of sites, and of pooled clients that report their work."""
 
-    def __init__(self, experiment: Experiment, roster: Roster, pauses: Pauses) -> None:
+    def __init__(
+        self, experiment: Experiment, roster: Roster, pauses: Pauses, unable: Container[str]
+    ) -> None:
+        """unable: the sites that have only failed before this start."""
+        self._unable_at_start = unable
         self.pauses = pauses
         self._experiment = experiment
         self._roster = roster
@@ -43,6 +47,8 @@ class Attendance:
                 client.until = client.limit = now - elapsed_s + LONGEST_S
             else:
                 self._roster.move(site, "list")
+            if site in self._unable_at_start:
+                self._roster.move(site, "give up")
 
     def start_version(self, now: float) -> None:
         """Ask the sites that are there for the new version, and give up on the overdue ones."""

@@ -3,12 +3,8 @@
 A turn is overdue after ``patience`` seconds. ``patience`` may change while a turn is open. A turn
 is not overdue while its client is known to be at work.
 
-In concurrent mode, M turns are open at any time. Each client has at most one open turn. In cohort
-mode, the clients that train for a version are chosen together, and only their updates count in this
-version. A client that drops out or fails is replaced. A cohort depends only on the seed and the
-number of its first turn, so a restart issues the same turns again. A deterministic cohort must give
-the same bytes in every repetition of the run. These bytes depend on which client trains which turn.
-So a client that drops out is not replaced, and its turn is issued again.
+``Turns`` has what both values of ``participation.mode`` share. ``ConcurrentTurns`` and
+``CohortTurns`` decide who gets a turn, and for which version its update counts.
 
 The selection chooses among the clients that are available and not busy. If too few clients are
 available, turns wait until another client becomes available (``next_call``), a client finishes its
@@ -16,20 +12,19 @@ turn, or a version is made.
 
 Only a client that is free in the ``Roster`` gets a turn. One that has failed, or that a strategy or
 ``once_per_version`` has paused, is free again with the next version.
-
-With ``privacy.sampling``, a secret decides for each client whether it is in the cohort. Dropouts
-are not replaced. The version is made when every turn was answered, has failed or is overdue.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from typing import Literal
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Iterable, Iterator
+from typing import ClassVar, Literal
 
+from fluffle.aggregator.coordinator.effects import Checkpoint
 from fluffle.aggregator.coordinator.patience import Patience
 from fluffle.aggregator.coordinator.roster import Roster, is_site
-from fluffle.aggregator.coordinator.selection import NEVER, Selector, sample_cohort
-from fluffle.base.saved import saved
+from fluffle.aggregator.coordinator.selection import NEVER, Selector
+from fluffle.base.saved import Saved, saved
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
 
@@ -49,33 +44,27 @@ class _InAny:
         return any(client in group for group in self._groups)
 
 
-class Turns:
+class Turns(ABC):
     """The turns that were issued and have no answer yet, in the order of their issue."""
 
-    SAVED = saved(
-        "next", "first", "open", "patience", "roster", "unfinished", "resting", "_again", "_cohort",
-        "_states", "_in_buffer", "_sampled", "_waits",
+    SAVED: ClassVar[Saved] = saved(
+        "next", "open", "patience", "roster", "unfinished", "resting", "_states", "_in_buffer",
+        _waits="_lacks_client", first=None, _again=None, _cohort=None, _sampled=None,
         left_out=None, waiting=None, _busy=None, _sites_left_out=None, _trains_until=None,
     )  # fmt: skip
+    #: Whether a turn must train on the version of its issue, and not on a newer one.
+    _EXACT_VERSION: ClassVar[bool]
 
     def __init__(
         self,
         experiment: Experiment,
         run: RunStamp,
-        next_turn: int,
-        contributed: Sequence[str],
-        states: Mapping[str, str] | None = None,
-        selector: Selector | None = None,
-        sampling_key: bytes | None = None,
-        names_site_states: bool = False,
+        checkpoint: Checkpoint,
+        plan: Plan,
+        selector: Selector,
     ) -> None:
-        """contributed: the clients in the open buffer. states: each client's state after its
-        last counted update, if clients keep state. selector: chooses the clients. Default: the
-        experiment's selector, with all clients available. sampling_key: the secret for sampling
-        cohorts, if the run has one. names_site_states: False if sites manage their own states.
-        """
         #: The number of the next turn.
-        self.next = self.first = max(next_turn, INITIALISE + 1)
+        self.next = max(checkpoint.turn, INITIALISE + 1)
         #: The object that decides how long a turn may take.
         self.patience = Patience(
             experiment.participation.assignment_deadline_s, experiment.concurrency
@@ -87,55 +76,48 @@ class Turns:
         self._concurrency = experiment.concurrency
         self._run = run
         #: Whether a client may be in a buffer only once.
-        self._once = experiment.secure_aggregation is not None
-        self._cohort_mode = experiment.participation.mode == "cohort"
+        self._once_per_buffer = experiment.secure_aggregation is not None
         self.roster = Roster()
-        self._again: list[Assignment] = []
-        #: For each client of the current version's cohort: whether the client has contributed.
-        #: Empty in concurrent mode.
-        self._cohort = dict.fromkeys(contributed, True)
-        self._states = None if states is None else dict(states)
-        self._names_site_states = names_site_states
-        self._selector = selector or Selector(experiment)
-        self._in_buffer = set(contributed)
-        self._sampling_key = sampling_key
-        #: The version whose cohort has been sampled.
-        self._sampled = -1
+        #: Each client's state after its last counted update. None if clients keep no state.
+        self._states = dict(checkpoint.states) if plan.keeps_state else None
+        self._names_site_states = plan.keeps_with_server
+        self._selector = selector
+        self._in_buffer = {record.client for record in checkpoint.buffered}
         #: Whether a turn waits because no client is available.
-        self._waits = False
+        self._lacks_client = False
         #: The clients whose turns were open when the run ended.
         self.unfinished: list[str] = []
         #: Whether the clients in the buffer get no further turn until the next version.
         self.resting = False
 
     @property
+    @abstractmethod
     def resume_from(self) -> int:
-        """The number of the next turn if the aggregator restarts now. In cohort mode, the number
-        belongs to the first turn of the present cohort.
-        """
-        return self.first if self._cohort_mode else self.next
+        """The number of the next turn if the aggregator restarts now."""
+
+    @abstractmethod
+    def in_time(self, update: ClientUpdate, version: int) -> bool:
+        """Returns whether this update has arrived in time to count."""
+
+    @abstractmethod
+    def _issue(
+        self, version: int, now: float, must_wait: Callable[[str], bool]
+    ) -> list[Assignment]:
+        """Choose clients, and open their turns."""
 
     def start_version(self) -> None:
-        """Begin a new version. In cohort mode, this call ends the open turns of the previous
-        version.
-        """
-        if self._cohort_mode:
-            for update_id in list(self.open):
-                self.roster.move(self.open.pop(update_id)[0].client, "drop")
-            self._cohort.clear()
-            self._again.clear()
+        """Begin a new version."""
         self._in_buffer.clear()
         for client in [*self.failed(), *self._paused()]:
             self.roster.move(client, "release")
         self.resting = False
-        self._waits = False
-        self.first = self.next
+        self._lacks_client = False
 
     def stop(self) -> None:
         """End all turns, because the run is over."""
         self.unfinished = [turn.client for turn, _ in self.open.values() if turn.kind == "train"]
         self.open.clear()
-        self._waits = False
+        self._lacks_client = False
 
     def initialise(self, plan: Plan, now: float) -> Assignment:
         """Issue the turn that asks for the weights of version 0."""
@@ -147,30 +129,18 @@ class Turns:
         """Issue as many turns as the concurrency allows. must_wait: the strategy's answer for a
         client that was chosen in concurrent mode.
         """
-        self._waits = False
+        self._lacks_client = False
         for client in [name for name, one in self.roster.among("hung").items() if one.until <= now]:
             self.end_hang(client)
         if self._experiment.has_site_rounds or not self._concurrency:
             return []
-        if self._cohort_mode:
-            return self._issue_cohort(version, now)
-        return self._fill(version, now, must_wait)
+        return self._issue(version, now, must_wait)
 
-    def in_time(self, update: ClientUpdate, version: int) -> bool:
-        """Returns whether this update has arrived in time to count. In cohort mode, the update must
-        be for the present version, and must be the client's first update for this version.
+    def has_sample_ended(self, version: int) -> bool:
+        """Returns whether this version's clients were sampled secretly, and have all answered,
+        failed or dropped out.
         """
-        if not self._cohort_mode:
-            return True
-        if self._experiment.has_site_rounds:
-            return update.base_version == version and update.client not in self._in_buffer
-        return update.base_version == version and self._cohort.get(update.client) is False
-
-    def settled(self, version: int) -> bool:
-        """Returns whether every client of the randomly sampled cohort has answered, failed or
-        dropped out.
-        """
-        return self._sampled == version and not self.open
+        return False
 
     def state_of(self, client: str) -> str | None:
         """Returns the name of the state from which the client's next turn continues. Returns None
@@ -198,7 +168,7 @@ class Turns:
         """Returns whether the open buffer already has an update of this client. With secure
         aggregation, a second update is not allowed.
         """
-        return self._once and update.client in self._in_buffer
+        return self._once_per_buffer and update.client in self._in_buffer
 
     def contributed(self, update: ClientUpdate, version: int) -> None:
         """End the turn of this update, and remember that the buffer contains the update."""
@@ -208,8 +178,6 @@ class Turns:
             self.roster.move(update.client, "release")  # a late update, after another has failed
             if self._experiment.participation.once_per_version and update.base_version == version:
                 self.roster.move(update.client, "pause")
-        if self._cohort_mode:
-            self._cohort[update.client] = True
         if self._states is not None:
             name = state_name(update.after or "", update.turn, update.base_version)
             self._states[update.client] = name
@@ -218,8 +186,6 @@ class Turns:
         """Undo ``contributed`` for all updates of a client, none of which is in a version yet."""
         self._in_buffer.discard(client)
         self._selector.freed(client)
-        if self._cohort_mode:
-            self._cohort[client] = False
         if self._states is not None:
             self._states.pop(client, None)
 
@@ -244,9 +210,7 @@ class Turns:
             return False
         assignment, _ = self.open[update_id]
         self.close(update_id)
-        # The late update of an earlier turn may already count for this cohort.
-        has_its_place = self._cohort_mode and assignment.client in self._in_buffer
-        if assignment.kind == "train" and not has_its_place:
+        if assignment.kind == "train":
             self.roster.move(assignment.client, "fail").turn = assignment
         return True
 
@@ -257,25 +221,20 @@ class Turns:
     def admit_again(self, clients: Iterable[str]) -> None:
         """Allow further turns for these pooled clients, if they have failed."""
         for client in clients:
-            if client not in self.roster.among("failed"):
-                continue
-            failed_turn = self.roster.move(client, "release").turn
-            self._selector.freed(client)
-            # The number of a turn decides its random numbers, so a deterministic cohort repeats it.
-            if failed_turn and self._experiment.aggregation.deterministic and self._places_left():
-                self._again.append(failed_turn)
+            if client in self.roster.among("failed"):
+                self._release_failed(client)
 
     def outlook(self, deadline: float) -> Outlook:
         """Returns what pooled clients can add to the buffer, after all turns have been issued."""
         if self.open and self._experiment.aggregation.trigger != "clients":
             return "answers"  # a second update of a client helps, too
-        arrival = self._selector.next_arrival if self._waits else NEVER
+        arrival = self._selector.next_arrival if self._lacks_client else NEVER
         is_complete = self._all_have_answered()
         if is_complete and (self.open or self.roster.among("failed")):
             return "complete"
         if self.open or arrival <= deadline:
             return "answers"
-        if is_complete or not self._waits:
+        if is_complete or not self._lacks_client:
             return "complete"
         return "gone" if arrival == NEVER else "away"
 
@@ -300,8 +259,6 @@ class Turns:
             else:
                 del self.open[assignment.assignment_id]  # the oldest turn must stay the first
                 self.open[assignment.assignment_id] = (assignment, now)
-        if self._experiment.aggregation.deterministic:
-            self._again += [a for a in dropped if a.kind == "train"]
         return dropped
 
     def next_call(self) -> float:
@@ -310,11 +267,15 @@ class Turns:
         """
         first = next((issued for _, issued in self.open.values()), NEVER)
         overdue = first + self.patience.seconds
-        return min(overdue, self._selector.next_arrival) if self._waits else overdue
+        return min(overdue, self._selector.next_arrival) if self._lacks_client else overdue
 
     def open_numbers(self) -> Iterator[int]:
         """Yields the number of each open turn."""
         return (assignment.turn for assignment, _ in self.open.values())
+
+    def _release_failed(self, client: str) -> None:
+        self.roster.move(client, "release")
+        self._selector.freed(client)
 
     def _is_at_work(self, client: str, now: float) -> bool:
         working = self.roster.among("working").get(client)
@@ -339,69 +300,11 @@ class Turns:
         failed = sum(client not in self._in_buffer for client in self.failed())
         return len(self._in_buffer) - sites + failed >= self._experiment.task.clients
 
-    def _places_left(self) -> int:
-        """Returns how many more clients the cohort needs."""
-        return max(0, self._concurrency - len(self._in_buffer) - len(self.open) - len(self._again))
-
-    def _fill(self, version: int, now: float, must_wait: Callable[[str], bool]) -> list[Assignment]:
-        issued: list[Assignment] = []
-        able = self._able()
-        taken = _InAny(self.roster, self._in_buffer) if self._once or self.resting else self.roster
-        while len(self.open) < min(self._concurrency, able - self._count("paused")):
-            chosen = self._choose(version, now, taken)
-            if not chosen:
-                self._waits = True
-                break
-            if must_wait(chosen[0]):
-                self.roster.move(chosen[0], "pause")
-            else:
-                issued.append(self._open(chosen[0], version, now))
-        return issued
-
-    def _issue_cohort(self, version: int, now: float) -> list[Assignment]:
-        if self._sampling_key is not None:
-            return self._issue_sampled(self._sampling_key, version, now)
-        wanted = self._concurrency
-        issued = []
-        if self.next == self.first:
-            hung = () if self._experiment.aggregation.deterministic else self.roster.among("hung")
-            for client in self._selector.choose(
-                self.first, version, wanted, now, taken=hung, in_buffer=set(), together=True
-            ):
-                if self._cohort.setdefault(client, False):
-                    self.next += 1  # the client answered this turn before the restart
-                else:
-                    issued.append(self._open(client, version, now))
-        issued += [self._add(assignment, now) for assignment in self._again]
-        self._again.clear()
-        while len(self._in_buffer) + len(self.open) < min(wanted, self._able()):
-            taken = _InAny(self._cohort, self.roster.among("hung"))
-            chosen = self._choose(version, now, taken) or self._absent(now)
-            if not chosen:
-                self._waits = True
-                break
-            self._cohort.setdefault(chosen[0], False)
-            issued.append(self._open(chosen[0], version, now))
-        return issued
-
-    def _issue_sampled(self, key: bytes, version: int, now: float) -> list[Assignment]:
-        """Issue turns to all clients of a secretly sampled cohort, available or not. Dropouts are
-        not replaced.
+    def _choose(self, version: int, now: float, *excluded: Container[str]) -> list[str]:
+        """Choose one client for the next turn, outside the excluded groups. Returns an empty list
+        if no client is available.
         """
-        if self._sampled == version:
-            return []
-        self._sampled = version
-        issued = []
-        rate = self._experiment.participation.sampling_rate
-        for client in sample_cohort(key, version, self._experiment.task.clients, rate):
-            if self._cohort.setdefault(client, False):
-                self.next += 1  # the client answered this turn before the restart
-            else:
-                issued.append(self._open(client, version, now))
-        return issued
-
-    def _choose(self, version: int, now: float, taken: Container[str]) -> list[str]:
-        """Choose one client for the next turn. Returns an empty list if no client is available."""
+        taken = excluded[0] if len(excluded) == 1 else _InAny(*excluded)
         number = self.next
         if paused := self._count("paused"):
             # With the same number, each choice would first draw all clients that already wait.
@@ -411,14 +314,6 @@ class Turns:
             number, version, 1, now, taken=taken, in_buffer=self._in_buffer
         )
 
-    def _absent(self, now: float) -> list[str]:
-        """Returns a client of the cohort that has dropped out or was admitted again, and is
-        available now. Returns an empty list if there is no such client.
-        """
-        absent = [c for c, done in self._cohort.items() if not done and c not in self.roster]
-        self._selector.wait_for(absent, now)
-        return [client for client in absent if self._selector.is_there(client, now)][:1]
-
     def _open(self, client: str, version: int, now: float) -> Assignment:
         assignment = Assignment(
             run=self._run,
@@ -426,7 +321,7 @@ class Turns:
             client=client,
             turn=self.next,
             version=version,
-            exact_version=self._cohort_mode,
+            exact_version=self._EXACT_VERSION,
             after=self.state_of(client),
         )
         self.next += 1

@@ -63,7 +63,7 @@ class Progress(Observer):
                 self._left_out = 0
 
     def _say_formula(self, state: State) -> None:
-        strategy, _, _ = self._coordinator.plugins()
+        strategy, _, _ = self._coordinator.plugins
         if note := memory_note(strategy, state) or rounds_note(self._coordinator.experiment):
             # This module's logger is off beside a live display, but this line must show.
             logging.getLogger("fluffle.aggregator.strategies").info(note)
@@ -71,7 +71,7 @@ class Progress(Observer):
     def _counted(self) -> str:
         """Returns the number of counted updates, and the newest value of the deciding metric."""
         counted = f"{self._coordinator.updates} updates counted"
-        if (evaluated := self._coordinator.evaluated) is None:
+        if (evaluated := self._coordinator.evaluations.newest) is None:
             return counted
         part = "test" if evaluated.has_test else "validation"
         metrics = evaluated.metrics if evaluated.has_test else decisive(evaluated.metrics)

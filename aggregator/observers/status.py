@@ -75,7 +75,7 @@ class StatusObserver(Observer):
         turns = coordinator.turns.open
         pooled = experiment.task.clients > 0
         filled, goal = _filling(experiment, held)
-        evaluated = coordinator.evaluated
+        evaluated = coordinator.evaluations.newest
         trouble = self._port.waits()
         return RunStatus.model_construct(
             run_id=coordinator.run.run_id,

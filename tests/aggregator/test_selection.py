@@ -12,15 +12,16 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fluffle.aggregator.coordinator.concurrent_turns import ConcurrentTurns
+from fluffle.aggregator.coordinator.effects import Checkpoint
 from fluffle.aggregator.coordinator.selection import Selector
-from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection
 from fluffle.aggregator.selections.min_separation import MinSeparation
 from fluffle.aggregator.selections.uniform import Uniform
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Envelope
-from fluffle.schemas import Experiment, RunStamp, UserError
+from fluffle.schemas import Experiment, Plan, RunStamp, UserError
 from tests.aggregator.scripted import Federation
 
 
@@ -298,7 +299,8 @@ def test_clients_that_wait_neither_slow_nor_narrow_the_choice() -> None:
             return super().choose(moment, size)
 
     run = RunStamp(run_id="run", run_started=1, epoch=1)
-    turns = Turns(many, run, 1, [], selector=Selector(many, Counting()))
+    plan = Plan.of(many, "delta")
+    turns = ConcurrentTurns(many, run, Checkpoint(), plan, Selector(many, Counting()))
     # When 200 turns are issued in 40 versions
     for version in range(40):
         turns.start_version()

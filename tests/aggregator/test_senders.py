@@ -19,7 +19,7 @@ def send(run, message, user):
 def evaluates(run, user):
     message = Evaluation(run=run.coordinator.run, version=0, worker=user, metrics={}, examples=9)
     send(run, message, user)
-    return run.coordinator.evaluated == message
+    return run.coordinator.evaluations.newest == message
 
 
 def test_only_trusted_users_send_first_weights_and_evaluations(tmp_path, said):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from inspect import signature
 from pathlib import Path
@@ -40,11 +41,23 @@ NOT_SAVED = {
     "Ledger": """durable epoch folder store _beside _cache _closed _db _entered _every_updates
         _has_rejected _new_states _older _on_locked _rejections _replica""",
     "Archive": "_durable _epoch _file _folder _segments _size",
-    "Coordinator": """experiment run _listens _min_updates _plan _secure site_means _strategy
-        _trigger _is_shortened _rules _unable_sites attendance roster wait""",
+    "Coordinator": "experiment run plan plugins attendance roster",
+    "RunState": "experiment strategy stamp plan is_masked",
+    "ModelPublisher": "",
+    "Attempts": "",
+    "PartialCheckpoints": "",
+    "EvaluationHandler": "site_means _strategy_listens",
+    "RunEnd": "_is_shortened",
+    "InitialVersion": "",
+    "VersionMaker": "_attendance",
+    "FailureHandler": "_attendance _site_means",
+    "UpdateHandler": "_attendance",
+    "RunScheduler": "wait _min_updates _rules _trigger _uses_trigger",
     "Buffer": "expected _in_client_order _masked _quorum _strategy _summing _together",
-    "Turns": """_names_site_states _cohort_mode _concurrency _experiment _once _run _sampling_key
+    "ConcurrentTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
         _selector""",
+    "CohortTurns": """_names_site_states _concurrency _experiment _once_per_buffer _run
+        _sampling_key _selector""",
     "Roster": "",
     "Patience": "_most _said",
     # A selection observes the ledger's versions again.
@@ -129,24 +142,44 @@ def test_a_run_that_stops_and_crashes_everywhere_is_the_run_that_never_did(
         assert verify(ledger) == []
 
 
-def saved_attributes(part: Any) -> list[str]:
-    return [name.split(".")[0] for name in getattr(part, "SAVED", {}).values() if name]
+def saved_attributes(part: Any) -> Iterator[tuple[Any, str]]:
+    """Yields each attribute on the way to a stored value, with the object that has it."""
+    for path in filter(None, getattr(part, "SAVED", {}).values()):
+        owner = part
+        for name in path.split("."):
+            yield owner, name
+            owner = getattr(owner, name)
 
 
-def test_every_attribute_is_saved_or_known_to_need_no_saving(here: Path) -> None:
-    run = start(experiment(aggregation={"keep_updates": True}), here / "run", events=30)
+@pytest.mark.parametrize("kind", ["kept updates, some too stale", "deterministic cohorts"])
+def test_every_attribute_is_saved_or_known_to_need_no_saving(here: Path, kind: str) -> None:
+    tables = KINDS[kind] | {"aggregation": KINDS[kind]["aggregation"] | {"keep_updates": True}}
+    run = start(experiment(**tables), here / "run", events=30)
     assert run.run() == "stopped"
     assert run.service.leader is not None
     objects = [run, *run._parts(run.service.leader).values()]
+    known = set()
     for one in objects:
-        values = [getattr(one, name) for name in saved_attributes(one)]
-        objects += [value for value in values if type(value) in PARTS.values()]
-    assert {type(one) for one in objects} >= set(PARTS.values())
+        for owner, name in saved_attributes(one):
+            known.add((id(owner), name))
+            if isinstance(value := getattr(owner, name), tuple(PARTS.values())):
+                objects.append(value)
+    assert all(any(isinstance(one, part) for one in objects) for part in PARTS.values())
+    # The coordinator stores the state of its handlers, which refer to each other and to parts.
+    handlers = [run.service.leader.coordinator]
+    for one in handlers:
+        for name, value in vars(one).items():
+            is_part = isinstance(value, tuple(PARTS.values()))
+            if is_part and value in objects:
+                known.add((id(one), name))
+            elif not is_part and type(value).__name__ in NOT_SAVED:
+                known.add((id(one), name))
+                handlers += [] if value in handlers else [value]
     forgotten = {
         f"{type(one).__name__}.{name}"
-        for one in objects
+        for one in (*objects, *handlers)
         for name in vars(one)
-        if name not in (*saved_attributes(one), *NOT_SAVED[type(one).__name__].split())
+        if (id(one), name) not in known and name not in NOT_SAVED[type(one).__name__].split()
     }
     assert not forgotten, "if it changes during a run, add it to SAVED; otherwise to NOT_SAVED"
 

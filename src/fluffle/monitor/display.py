@@ -174,7 +174,8 @@ class Display:
         if now is None:
             return []
         best_by = experiment.experiment.best_by
-        measured = readable(now.evaluated.metrics, best_by) if now.evaluated else []
+        newest = now.evaluations.newest
+        measured = readable(newest.metrics, best_by) if newest else []
         if experiment.keeps_models:
             measured = [(f"global model's {name}", value) for name, value in measured]
         buffered = now.buffer.size

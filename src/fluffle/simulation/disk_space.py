@@ -66,7 +66,7 @@ def _needs(coordinator: Coordinator, state_bytes: int) -> _Needs:
     training = experiment.concurrency
     versions = experiment.experiment.versions
     clients = min(experiment.task.clients, versions * experiment.quorum + training)
-    strategy, _, _ = coordinator.plugins()
+    strategy, _, _ = coordinator.plugins
     caches = remembers(coordinator.buffer.state) or isinstance(innermost(strategy), Ca2fl)
     models = min(experiment.aggregation.keep_versions, versions) + _FURTHER_MODELS
     # Slow clients still train on old versions.

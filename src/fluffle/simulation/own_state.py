@@ -30,7 +30,7 @@ class OwnState:
     def __init__(self, coordinator: Coordinator, code: Path) -> None:
         """Call this before the run works. code: the folder of the user's files."""
         experiment = coordinator.experiment
-        strategy, trigger, selection = coordinator.plugins()
+        strategy, trigger, selection = coordinator.plugins
         #: Each object, and a function that makes a new one.
         self._watched: list[tuple[Any, Callable[[], Any]]] = [
             (trigger, partial(make_trigger, experiment, code))

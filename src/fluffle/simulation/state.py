@@ -115,7 +115,7 @@ def put_back(part: Any, state: Mapping[str, Any]) -> None:
         if path is None:
             continue
         inner, _, attribute = path.rpartition(".")
-        owner = getattr(part, inner) if inner else part
+        owner = attrgetter(inner)(part) if inner else part
         present = getattr(owner, attribute)
         if _is_part(present):
             put_back(present, value)
@@ -124,4 +124,4 @@ def put_back(part: Any, state: Mapping[str, Any]) -> None:
 
 
 def _is_part(value: Any) -> bool:
-    return type(value) in PARTS.values()
+    return isinstance(value, tuple(PARTS.values()))

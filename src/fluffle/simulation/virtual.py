@@ -242,9 +242,7 @@ class VirtualRun:
     def _at_work(self, client: str, until: float, examples: int) -> None:
         coordinator = self.service.coordinator
         if coordinator is not None and coordinator.experiment.awaits_trainings:
-            coordinator.on_work(client, until)
-            if examples:
-                coordinator.pacing.note_examples(client, examples)
+            coordinator.on_work(client, until, examples)
 
     def _pump(self) -> bool:
         """Let the services do one step of their work. Returns False if nothing is due."""
@@ -326,7 +324,7 @@ class VirtualRun:
         for name, part in self._parts(leader).items():
             put_back(part, value["parts"][name])
         assert self._clients.model is not None
-        leader.go_on(self._clients.model)
+        leader.resume(self._clients.model)
         for subject in value["events"]:
             if isinstance(subject, DueEvaluation):
                 self._evaluations.resume(subject)

@@ -9,9 +9,9 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
-from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import MakeVersion, SaveBuffer
 from fluffle.aggregator.coordinator.turns import Turns
+from fluffle.aggregator.coordinator.updates import UpdateHandler
 from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.broker import Envelope
@@ -86,13 +86,13 @@ def lets_a_stale_leader_commit(patch: pytest.MonkeyPatch) -> None:
 
 def counts_a_resident_as_often_as_it_sends(patch: pytest.MonkeyPatch) -> None:
     """Nobody asks which of a resident's versions count already."""
-    on_client_update = Coordinator._on_client_update
+    handle = UpdateHandler.handle
 
-    def planted(self: Coordinator, *arguments: Any) -> Any:
-        self.admission.residents.clear()
-        return on_client_update(self, *arguments)
+    def planted(self: UpdateHandler, *arguments: Any) -> Any:
+        self._admission.residents.clear()
+        return handle(self, *arguments)
 
-    patch.setattr(Coordinator, "_on_client_update", planted)
+    patch.setattr(UpdateHandler, "handle", planted)
 
 
 def names_the_state_that_was_asked_for_last(patch: pytest.MonkeyPatch) -> None:

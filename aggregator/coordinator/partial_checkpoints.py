@@ -1,0 +1,39 @@
+"""Saves the open buffer before its version is made, so that the leader can ack its updates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from fluffle.aggregator.coordinator.effects import Effect, SaveBuffer
+from fluffle.aggregator.coordinator.run_state import RunState
+from fluffle.aggregator.strategies.extras import is_built_in
+
+
+class PartialCheckpoints:
+    """Makes each ``SaveBuffer``."""
+
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        #: How many updates may wait for the ledger, until the leader sets another limit.
+        self.max_unrecorded = 32
+
+    def save_if_enough(self) -> Iterator[Effect]:
+        """Save the buffer when it has as many unrecorded updates as the prefetch allows. Without
+        this step, the broker would not deliver any more updates.
+        """
+        if self._run.buffer.unrecorded >= self.max_unrecorded:
+            yield from self.save()
+
+    def save_if_due(self, now: float) -> Iterator[Effect]:
+        """Save the buffer if an update has waited long enough for the ledger."""
+        if self._run.phase == "running" and now >= self._run.timers.save_at():
+            yield from self.save()
+
+    def save(self) -> Iterator[Effect]:
+        """Save the buffer now."""
+        run = self._run
+        run.timers.release()
+        records = run.buffer.take_unrecorded()
+        turn = run.turns.resume_from
+        whole = not is_built_in(run.experiment)
+        yield SaveBuffer(run.buffer.state, records, run.buffer.waiting, turn, whole)

@@ -1,0 +1,47 @@
+"""The state of a run that all parts of the coordinator share."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from fluffle.aggregator.coordinator.buffer import Buffer
+from fluffle.aggregator.coordinator.cohort_turns import CohortTurns
+from fluffle.aggregator.coordinator.concurrent_turns import ConcurrentTurns
+from fluffle.aggregator.coordinator.effects import Checkpoint
+from fluffle.aggregator.coordinator.selection import Selector
+from fluffle.aggregator.coordinator.timers import Timers
+from fluffle.aggregator.coordinator.turns import Turns
+from fluffle.aggregator.strategies.base import Strategy
+from fluffle.schemas import Experiment, Plan, RunStamp
+
+Phase = Literal["initialising", "running", "finishing", "done"]
+
+
+class RunState:
+    """A run's settings, its newest version, and the buffer, turns and timers of the next one."""
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        strategy: Strategy,
+        stamp: RunStamp,
+        plan: Plan,
+        checkpoint: Checkpoint,
+        selector: Selector,
+    ) -> None:
+        self.experiment = experiment
+        self.strategy = strategy
+        self.stamp = stamp
+        self.plan = plan
+        self.is_masked = experiment.secure_aggregation is not None
+        #: Only ``InitialVersion`` and ``RunEnd`` change the phase.
+        self.phase: Phase = "running" if checkpoint.state is not None else "initialising"
+        #: The newest version, and the updates in all versions. Only ``VersionMaker`` changes them.
+        self.version = checkpoint.version
+        self.updates = checkpoint.updates
+        # Sums of masked updates are the same in any order.
+        in_client_order = experiment.aggregation.deterministic and not self.is_masked
+        self.buffer = Buffer(strategy, checkpoint, in_client_order, experiment.quorum)
+        turns_class = CohortTurns if experiment.participation.mode == "cohort" else ConcurrentTurns
+        self.turns: Turns = turns_class(experiment, stamp, checkpoint, plan, selector)
+        self.timers = Timers(experiment, checkpoint.elapsed_s)
