@@ -1,9 +1,4 @@
-"""Decides how long a client that reports its work may make no progress.
-
-A *pause* is a time without a step or a new byte. If nobody counts steps, a whole training is one
-pause. A pause may be ``FACTOR`` times as long as the longest one in the client's last trainings,
-so the rule holds for trainings of seconds and of hours.
-"""
+"""Follows the pauses that clients report, and applies ``schemas.hang_timeout`` to each client."""
 
 from __future__ import annotations
 
@@ -13,18 +8,18 @@ from dataclasses import dataclass
 from math import inf
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
+from fluffle.schemas.hang_timeout import (
+    FIRST_WAIT_S,
+    FIRST_WAIT_WITH_STEPS_S,
+    hang_timeout_s,
+    recent_pauses,
+)
 from fluffle.schemas.stillness import Stillness
 
-FACTOR = 3.0
-#: The limit of a pause in a client's first training: if nothing is known, and after a counted step.
-FIRST_S = 6 * 3600.0
-FIRST_WITH_STEPS_S = 600.0
 #: No wait for a client is longer. Steps can be counted for ever, and a site may claim progress.
 LONGEST_S = 7 * 24 * 3600.0
 #: A site that starts more often without an update crashes in each training, and is restarted.
 MOST_STARTS = 3
-#: A hang that has ended raises the limit only for so many trainings.
-_TRAININGS = 5
 #: The number of clients whose pauses are remembered.
 _CLIENTS = 10_000
 
@@ -78,9 +73,9 @@ class Pauses:
         if client in self._hung or self.keeps_restarting(client):
             return -inf
         earlier = self._earlier.get(client, ())
-        first_s = FIRST_WITH_STEPS_S if stillness and stillness.has_steps else FIRST_S
-        longest_s = max((training.longest_pause_s, *earlier))
-        allowed_s = max(holds_s if earlier else first_s, FACTOR * longest_s)
+        first_s = FIRST_WAIT_WITH_STEPS_S if stillness and stillness.has_steps else FIRST_WAIT_S
+        least_s = holds_s if earlier else first_s
+        allowed_s = hang_timeout_s((training.longest_pause_s, *earlier), least_s)
         training.limit = min(training.moved_at + allowed_s, training.began_at + LONGEST_S)
         return training.limit
 
@@ -132,6 +127,6 @@ class Pauses:
         return self._starts[site] > MOST_STARTS
 
     def _remember(self, client: str, pause_s: float) -> None:
-        self._earlier[client] = (*self._earlier.pop(client, ()), pause_s)[-_TRAININGS:]
+        self._earlier[client] = recent_pauses(self._earlier.pop(client, ()), pause_s)
         if len(self._earlier) > _CLIENTS:
             del self._earlier[next(iter(self._earlier))]

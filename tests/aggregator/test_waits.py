@@ -34,7 +34,7 @@ def test_in_all_orders_of_events_each_wait_has_a_reason_and_an_end(setting, dept
         (roster.TRANSITIONS, "leave", {}, "no client can answer"),
         (roster.TRANSITIONS, "time out", {}, "no client can answer"),
         (roster.TRANSITIONS, "work", {"asked": "silent"}, "without a client that is at work"),
-        (vars(pauses), "FIRST_WITH_STEPS_S", 1e9, "no client can answer"),
+        (vars(pauses), "FIRST_WAIT_WITH_STEPS_S", 1e9, "no client can answer"),
     ],
 )
 def test_the_oracle_notices_a_wrong_rule(monkeypatch, table, name, value, fault):

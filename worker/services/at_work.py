@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from fluffle.schemas.hang_timeout import WORKER_WARNING_S
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.stillness import Stillness
 from fluffle.worker.services.watch import Patience, Watch
@@ -27,8 +28,6 @@ LONG_S = 2.0
 AGAIN_S = 60.0
 #: The same during a transfer, whose progress people watch.
 OFTEN_S = 5.0
-#: No shorter pause, in seconds, is long for a worker.
-_LEAST_S = 90.0
 _REMEDY = (
     "If this is longer than it should take, check the code and the drive with the data, then stop "
     "this process and start it again."
@@ -61,12 +60,13 @@ class AtWork:
         self._clock = clock
         self._lock = threading.Lock()
         self._turns: list[_Turn] = []
-        self._patience = Patience(_LEAST_S, _REMEDY)
+        self._patience = Patience(WORKER_WARNING_S, _REMEDY)
         self._quiet_since = clock()
 
     def forget_pauses(self) -> None:
         """Call this for a new run, whose trainings may have other pauses."""
-        self._patience.forget()
+        with self._lock:
+            self._patience.forget()
 
     @contextmanager
     def on(self, client: str) -> Iterator[None]:

@@ -8,23 +8,16 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import deque
 from collections.abc import Callable
 
 from fluffle.base.durations import seconds_unit
+from fluffle.schemas.hang_timeout import FIRST_WARNING_S, SLOW_STEP_S, hang_timeout_s, recent_pauses
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.stillness import Stillness
 from fluffle.worker.training.pulse import Counter, Pulse, Stretch
 
 _log = logging.getLogger(__name__)
 
-#: A pause is long if it takes so many times the longest pause of the last trainings.
-_TIMES = 3
-_TRAININGS = 5
-#: Before the first training has ended, a pause of this many seconds is long.
-FIRST_S = 300.0
-#: After a pause of this many seconds within a loop, its next step cannot be expected soon.
-_SOON_S = 180.0
 #: The log names at most this many lines of the user's code.
 _PLACES = 3
 
@@ -36,21 +29,21 @@ class Patience:
         """least_s: no shorter pause is long. remedy: what to do if the work hangs."""
         self.remedy = remedy
         self._least_s = least_s
-        self._longest_s: deque[float] = deque(maxlen=_TRAININGS)
+        self._pauses: tuple[float, ...] = ()
 
     @property
     def seconds(self) -> float:
         """The length from which on a pause is long."""
-        pauses = [*self._longest_s]  # another thread may add one
-        return max(self._least_s, _TIMES * max(pauses)) if pauses else FIRST_S
+        pauses = self._pauses  # another thread may replace them
+        return hang_timeout_s(pauses, self._least_s if pauses else FIRST_WARNING_S)
 
     def forget(self) -> None:
         """Forget the earlier trainings."""
-        self._longest_s.clear()
+        self._pauses = ()
 
     def learn(self, pause_s: float) -> None:
         """Take the longest pause of a training that has ended."""
-        self._longest_s.append(pause_s)
+        self._pauses = recent_pauses(self._pauses, pause_s)
 
 
 class Watch:
@@ -108,7 +101,7 @@ class Watch:
             self._longest_s = max(self._longest_s, pause_s)
             self._warn_if_long(pause_s, step)
         # The first step may compile, so only the second one shows that the loop runs.
-        has_steps = (step or 0) > 1 and self._longest_in_loop_s < _SOON_S
+        has_steps = (step or 0) > 1 and self._longest_in_loop_s < SLOW_STEP_S
         return Stillness(int(pause_s), has_steps)
 
     def without_computation(self) -> Stillness:

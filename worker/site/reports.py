@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, RunStamp, UserError
+from fluffle.schemas.hang_timeout import SITE_WARNING_S
 from fluffle.worker.services.at_work import LONG_S, OFTEN_S
 from fluffle.worker.services.watch import Patience, Watch
 from fluffle.worker.site.gate import Gate
@@ -16,8 +17,6 @@ from fluffle.worker.training.pulse import Stretch, beating
 
 _log = logging.getLogger(__name__)
 
-#: No shorter pause, in seconds, is long for a site.
-_LEAST_S = 30.0
 _REMEDY = (
     "If this is longer than it should take, check the code and the drive with the data, then stop "
     "the site and start it again."
@@ -38,7 +37,7 @@ class Reports:
         self._stop = stop
         self._abandon = abandon
         self._run_id = ""
-        self._patience = Patience(_LEAST_S, _REMEDY)
+        self._patience = Patience(SITE_WARNING_S, _REMEDY)
         self._watch: Watch | None = None
 
     @property

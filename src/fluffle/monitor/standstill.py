@@ -7,16 +7,13 @@ from collections.abc import Mapping
 
 from fluffle.aggregator.coordinator.reasons import REASONS
 from fluffle.base.durations import seconds_unit
+from fluffle.schemas.hang_timeout import DISPLAY_WARNING_S, hang_timeout_s
 from fluffle.schemas.run_status import SITE_REPORTED_S, RunStatus
 
-#: A turn should reach a worker within this time, in seconds. An aggregator reports every second.
-_SOON_S = 60.0
 #: If a disk has less free space than this, in bytes, the disk counts as full.
 _LEAST = 1024 * 1024
 #: Fewer failures or rejections than this explain nothing.
 _SEVERAL = 3
-#: Sites are silent if a pause is this many times as long as the longest recent one.
-_LONGER = 3
 #: From this share of its time on, a leader with waiting updates is the bottleneck.
 _BUSY = 0.7
 #: The reason to reject a message that an earlier run has left in the queue.
@@ -57,7 +54,7 @@ def why_nobody_leads(status: str, reported_at: float | None) -> str:
     """
     if status == "stopped":
         return STOPPED
-    silent = reported_at is not None and time.time() - reported_at > _SOON_S
+    silent = reported_at is not None and time.time() - reported_at > DISPLAY_WARNING_S
     return VANISHED if status == "running" and silent else ""
 
 
@@ -88,7 +85,8 @@ def _why_no_worker(live: RunStatus) -> str:
             "fewer --slots."
         )
     oldest = max((turn.for_s for turn in live.turns), default=0.0)
-    if oldest > _SOON_S and not live.virtual and not any(turn.worker for turn in live.turns):
+    has_started = any(turn.worker for turn in live.turns)
+    if oldest > DISPLAY_WARNING_S and not live.virtual and not has_started:
         return (
             f"{live.in_flight} turns wait, but no worker has started any of them. The workers' "
             "logs may name the reason."
@@ -115,7 +113,8 @@ def _why_busy(live: RunStatus) -> str:
 
 
 def _why_silent(live: RunStatus) -> str:
-    if live.in_flight is not None or live.pause_s < max(_SOON_S, _LONGER * live.longest_pause_s):
+    timeout_s = hang_timeout_s([live.longest_pause_s], DISPLAY_WARNING_S)
+    if live.in_flight is not None or live.pause_s < timeout_s:
         return ""
     if any(live.at - site.heard_at < SITE_REPORTED_S for site in live.present):
         return ""  # a site is at work

@@ -11,9 +11,10 @@ from typing import Any
 
 from fluffle.config.sources import resolve
 from fluffle.schemas import Plan
+from fluffle.schemas.hang_timeout import FIRST_WARNING_S
 from fluffle.schemas.stillness import Stillness
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.services.watch import FIRST_S, Patience, Watch
+from fluffle.worker.services.watch import Patience, Watch
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.pulse import Stretch, beating, begin
 
@@ -115,7 +116,7 @@ def hanging(folder: Path, work: Any) -> Iterator[tuple[Watch, list[float]]]:
 
 def look_later(watch: Watch, now: list[float]) -> Stillness:
     watch.look(None)
-    now[0] += FIRST_S
+    now[0] += FIRST_WARNING_S
     return watch.look(None)
 
 
@@ -131,7 +132,7 @@ def check_hang(tmp_path: Path, said: list[str], kind: str, measures: bool) -> No
     # When its third batch hangs
     with hanging(tmp_path, work) as (watch, now):
         # Then the work stands still, and the log says where
-        assert look_later(watch, now) == Stillness(int(FIRST_S), has_steps=True)
+        assert look_later(watch, now) == Stillness(int(FIRST_WARNING_S), has_steps=True)
         assert "at step 2" in said[-1] or "at step 3" in said[-1]
         assert "mine.py:" in said[-1]
         assert "(read_batch)" in said[-1]

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from fluffle.schemas.hang_timeout import FIRST_WARNING_S
 from fluffle.schemas.stillness import Stillness
 from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
-from fluffle.worker.services.watch import FIRST_S
 from tests.worker.engines.hangs import JOB, check_hang, hanging, look_later, plan_of
 
 pytest.importorskip("torch")
@@ -31,4 +31,4 @@ def test_a_slot_sees_the_steps_of_its_process(tmp_path: Path) -> None:
         base = trainer.initial()
         trainer.train(base, JOB)
         with hanging(tmp_path, lambda: trainer.train(base, JOB)) as (watch, now):
-            assert look_later(watch, now) == Stillness(int(FIRST_S), has_steps=True)
+            assert look_later(watch, now) == Stillness(int(FIRST_WARNING_S), has_steps=True)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from fluffle.schemas.hang_timeout import FIRST_WARNING_S
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.stillness import Stillness
 from fluffle.worker.services.at_work import AGAIN_S, LONG_S, AtWork, LongTraining
-from fluffle.worker.services.watch import FIRST_S
 from fluffle.worker.training.pulse import Stretch, begin
 
 
@@ -47,7 +47,7 @@ def test_a_worker_gives_up_only_if_all_its_trainings_hang() -> None:
     assert at_work.if_all_hang() == []
     with at_work.on("7"):
         assert at_work.if_all_hang() == []
-        now = FIRST_S
+        now = FIRST_WARNING_S
         with at_work.on("8"):
             assert at_work.if_all_hang() == []
         assert at_work.if_all_hang() == ["7"]

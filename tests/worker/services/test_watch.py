@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from fluffle.broker.meter import Meter
+from fluffle.schemas.hang_timeout import FIRST_WARNING_S
 from fluffle.schemas.progress import Progress
 from fluffle.schemas.stillness import Stillness
-from fluffle.worker.services.watch import FIRST_S, Patience, Watch
+from fluffle.worker.services.watch import Patience, Watch
 from fluffle.worker.training.pulse import Pulse, Steps, Stretch, beating, begin, counting
 
 
@@ -77,7 +78,7 @@ def test_the_log_warns_of_a_long_pause_again_when_it_has_doubled(said: list[str]
     with beating() as pulse:
         # Given work that trains nothing, and a first training with a pause of 20 s
         Watched(pulse, patience).watch.end()
-        assert patience.seconds == FIRST_S
+        assert patience.seconds == FIRST_WARNING_S
         begin(Stretch.TRAINING)
         first = Watched(pulse, patience)
         first.after(20)

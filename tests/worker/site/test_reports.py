@@ -89,7 +89,7 @@ def test_a_hung_site_says_where_it_stands_and_leaves_when_it_is_stopped(
     hanging: Any, said: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, abandoned = hanging
-    monkeypatch.setattr("fluffle.worker.services.watch.FIRST_S", 0.02)
+    monkeypatch.setattr("fluffle.worker.services.watch.FIRST_WARNING_S", 0.02)
     while not any("(train)" in line for line in said):
         until(site, "training")
     assert all(part in said[-1] for part in ("version 0", "trains", "site_task.py:"))
