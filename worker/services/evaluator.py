@@ -18,7 +18,7 @@ from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.services.answers import failed_update, initial_update
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.services.evaluations import evaluation_of, measured
-from fluffle.worker.services.incoming import models, tell_unable, with_weights
+from fluffle.worker.services.incoming import ReceivedModel, models, tell_unable, with_weights
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.services.state_transfer import StateTransfer
 from fluffle.worker.tasks.same_task import OtherTask
@@ -122,7 +122,8 @@ class EvaluatorService(Service):
     def _watch_models(self) -> None:
         self._port.want_exact_models()
         cadence = Cadence()
-        for model, _ in filter(None, models(self._port, self._id, self._shutdown.told)):
+        for received, _ in filter(None, models(self._port, self._id, self._shutdown.told)):
+            model = received.model
             if self._run_id not in ("", model.run.run_id):
                 continue
             if model.asks_for_weights:
@@ -133,18 +134,18 @@ class EvaluatorService(Service):
             if not cadence.knows(model):
                 self._log_presence("%s joined run %s", self._id, model.run.run_id)
             if cadence.wants(model):
-                self._fetch_and_evaluate(model, cadence)
+                self._fetch_and_evaluate(received, cadence)
             if model.final:
                 outlook = "; waiting for the next" if self._stay else ""
                 self._log_presence(f"run {model.run.run_id} is over{outlook}")
                 if not self._stay:
                     return
 
-    def _fetch_and_evaluate(self, model: GlobalModel, cadence: Cadence) -> None:
-        whole = with_weights(model, self._port, self._id, self._shutdown.told)
-        if whole is None or not cadence.knows(whole):
+    def _fetch_and_evaluate(self, received: ReceivedModel, cadence: Cadence) -> None:
+        whole = with_weights(received, self._port, self._id, self._shutdown.told)
+        if whole is None or not cadence.knows(whole.model):
             return
-        if cadence.due(whole) and (evaluation := self._evaluate(whole)) is not None:
+        if cadence.due(whole.model) and (evaluation := self._evaluate(whole.model)) is not None:
             cadence.measured(evaluation)
 
     def _initialise(self, model: GlobalModel) -> None:

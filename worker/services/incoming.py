@@ -6,12 +6,13 @@ import logging
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import DecodeError, Event, GlobalModel
+from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.messages import ModelNotice, RunStamp, order
 
 _log = logging.getLogger(__name__)
@@ -20,9 +21,16 @@ _log = logging.getLogger(__name__)
 _LOOK_UP_S = 0.5
 
 
+class ReceivedModel(NamedTuple):
+    """A model or its notice, and the headers with which it has arrived."""
+
+    model: GlobalModel
+    headers: ModelHeaders
+
+
 def models(
     port: WorkerPort, worker: str, stop: threading.Event
-) -> Iterator[tuple[GlobalModel, int] | None]:
+) -> Iterator[tuple[ReceivedModel, int] | None]:
     """Yields each newer model, and the bytes that have arrived since the last one, until ``stop``
     is set. Yields None from time to time while no model arrives. A large model is only a notice:
     see ``with_weights``.
@@ -43,26 +51,33 @@ def models(
 
 
 def with_weights(
-    model: GlobalModel, port: WorkerPort, worker: str, stop: threading.Event
-) -> GlobalModel | None:
-    """Returns this model or a newer one with its weights, after a download if necessary. Returns
-    None if ``stop`` is set first, or if the download is no model.
+    received: ReceivedModel, port: WorkerPort, worker: str, stop: threading.Event
+) -> ReceivedModel | None:
+    """Returns this model if it has its weights, and otherwise what ``download`` returns."""
+    model = received.model
+    return download(model, port, worker, stop) if isinstance(model, ModelNotice) else received
+
+
+def download(
+    notice: ModelNotice, port: WorkerPort, worker: str, stop: threading.Event
+) -> ReceivedModel | None:
+    """Returns this model or a newer one with its weights. Returns None if ``stop`` is set first, or
+    if the download is no model.
     """
-    if not isinstance(model, ModelNotice):
-        return model
-    started, epoch, version, attempt = order(model.headers())
+    started, epoch, version, attempt = order(notice.headers())
     while not stop.is_set():
         if envelope := port.wait_model((started, epoch, version, attempt - 1), _LOOK_UP_S):
             return _model_in(envelope, port, worker)
     return None
 
 
-def _model_in(envelope: Envelope, port: WorkerPort, worker: str) -> GlobalModel | None:
+def _model_in(envelope: Envelope, port: WorkerPort, worker: str) -> ReceivedModel | None:
     model = envelope.model()
     if model is None:
         port.forget_model(envelope)
         tell_no_model(port, envelope, worker)
-    return model
+        return None
+    return ReceivedModel(model, ModelHeaders.of(envelope.headers))
 
 
 def tell_no_model(port: WorkerPort, envelope: Envelope, worker: str) -> None:

@@ -50,7 +50,7 @@ from fluffle.worker.services.answers import (
 )
 from fluffle.worker.services.at_work import AtWork
 from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.services.incoming import with_weights
+from fluffle.worker.services.incoming import download
 from fluffle.worker.services.returned import ReturnedTurns
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.simulated import SimulatedDevices
@@ -261,9 +261,9 @@ class Slot:
             if steps.verdict(assignment, model) != "train":
                 break
             with self._worker.turnstile.aside(self._port):
-                whole = with_weights(model, self._port, self._worker.worker_id, self._stop)
+                whole = download(model, self._port, self._worker.worker_id, self._stop)
             if whole is not None:
-                return whole
+                return whole.model
         return model
 
     def _newer_than(self, seen: GlobalModel | None) -> GlobalModel | None:

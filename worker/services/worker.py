@@ -146,7 +146,7 @@ class WorkerService(Service):
                 self._report_work(joined)
             if arrived is None:
                 continue
-            model, received = arrived
+            (model, _), received = arrived
             self._on_model(model, received)
             if not model.final and joined != model.run:
                 self._join(model, joined)

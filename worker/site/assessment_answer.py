@@ -11,6 +11,7 @@ from fluffle.broker import Closed
 from fluffle.schemas import ClientUpdate, GlobalModel, Plan
 from fluffle.schemas.assessment import Assessment, Findings
 from fluffle.worker.child.process import Interrupted
+from fluffle.worker.services.incoming import ReceivedModel
 from fluffle.worker.site.child_trainer import ChildTrainer
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.findings import findings_of
@@ -30,12 +31,13 @@ _NOT_WHOLE = (
 )
 
 
-def answer_assessment(site: SiteContext, request: GlobalModel, version: int) -> None:
+def answer_assessment(site: SiteContext, received: ReceivedModel, version: int) -> None:
     """Send findings or the reason why there are none, once for each request.
 
-    request: has the number of the run's last version, and the weights of ``version``.
+    received: has the number of the run's last version, and the weights of ``version``.
     """
     gate = site.gate
+    request = received.model
     about = {"run_id": request.run.run_id, "request": request.run.run_started}
     sent = [entry for entry in gate.recorded("sending") if entry.get("run_id") == about["run_id"]]
     is_asked = site.client in (request.plan.assessed_by or "").split()
@@ -45,12 +47,12 @@ def answer_assessment(site: SiteContext, request: GlobalModel, version: int) -> 
     decisions = site.task_choice.decisions_stamp()
     try:
         validates = _choose(site, request.plan, has_trained)
-        whole = site.with_weights(request)
-        if whole is None or whole.run != request.run:
+        whole = site.with_weights(received)
+        if whole is None or whole.model.run != request.run:
             return
         if gate.choice and gate.choice.approval:  # a failure, too, can tell something
             about |= mark_of(gate.choice.approval)
-        findings = _measure(site, whole, version, validates)
+        findings = _measure(site, whole.model, version, validates)
     except (Withheld, OtherTask, Interrupted) as why:
         if isinstance(why, OtherTask):  # such as a table that no longer fits
             site.keep_failure("assessment", why)

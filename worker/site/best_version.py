@@ -10,6 +10,7 @@ from fluffle.base.errors import contained, describe
 from fluffle.broker import Closed, Recalled
 from fluffle.schemas import GlobalModel, UserError
 from fluffle.schemas.headers import BEST_TENSORS
+from fluffle.worker.services.incoming import ReceivedModel
 from fluffle.worker.site.child_trainer import ChildTrainer
 from fluffle.worker.site.context import SiteContext
 from fluffle.worker.site.kept_model import KeptModel
@@ -20,16 +21,19 @@ from fluffle.worker.training.interface import Scope
 _log = logging.getLogger(__name__)
 
 
-def keep_best_version(site: SiteContext, last: GlobalModel, version: int, folder: Path) -> None:
-    """last: the last version, whose message has the best one. Nothing leaves the site."""
+def keep_best_version(
+    site: SiteContext, received: ReceivedModel, version: int, folder: Path
+) -> None:
+    """received: the last version, whose message has the best one. Nothing leaves the site."""
+    last = received.model
     if not KeptModel(folder, last).lacks_best() or site.gate.policy.objection_to(last.plan):
         return
     try:
         site.choose_task(last.plan)
-        whole = site.with_weights(last)
-        if whole is None or whole.version != last.version:
+        whole = site.with_weights(received)
+        if whole is None or whole.model.version != last.version:
             raise UserError("its download did not end")
-        file = _store(site, whole, version, KeptModel(folder, whole))
+        file = _store(site, whole.model, version, KeptModel(folder, whole.model))
         _log.info(f"the best version, {version}, is stored in {file}")
     except (OtherTask, Recalled):
         pass  # the site has refused this run

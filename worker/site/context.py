@@ -5,12 +5,12 @@ from __future__ import annotations
 import shlex
 from dataclasses import replace
 
-from fluffle.schemas import GlobalModel, Plan
+from fluffle.schemas import Plan
 from fluffle.schemas.tables.columns import scales_of
 from fluffle.worker.child.process import ChildLost, Interrupted, TaskFailed
 from fluffle.worker.child.protocol import Describe, MarkRows, RowMarks, Source
 from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.services.incoming import with_weights
+from fluffle.worker.services.incoming import ReceivedModel, with_weights
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.site.failures import Failures, Work
 from fluffle.worker.site.gate import Gate
@@ -53,12 +53,13 @@ class SiteContext(Supervisor):
         #: The means and deviations with which each run has begun.
         self._scales = {e["run_id"]: e["scales"] for e in gate.recorded("run") if "scales" in e}
 
-    def with_weights(self, model: GlobalModel) -> GlobalModel | None:
+    def with_weights(self, received: ReceivedModel) -> ReceivedModel | None:
         """Returns this model or a newer one of its run, with weights; None if there is none."""
-        whole = with_weights(model, self.gate, self.client, self.shutdown.told)
-        if whole is None or whole.plan.assessed_by != model.plan.assessed_by:
+        model = received.model
+        whole = with_weights(received, self.gate, self.client, self.shutdown.told)
+        if whole is None or whole.model.plan.assessed_by != model.plan.assessed_by:
             return None  # a request for an assessment has the weights of another version
-        return whole if whole.run.run_id == model.run.run_id else None
+        return whole if whole.model.run.run_id == model.run.run_id else None
 
     def take_received(self) -> int:
         """Returns how many bytes of models have arrived since the last call."""

@@ -44,7 +44,6 @@ from typing import Any
 from fluffle.broker import Delivery, Envelope, Letterbox, Recalled, WorkerPort
 from fluffle.broker.memory_queues import Order
 from fluffle.schemas import ClientUpdate, DecodeError, Evaluation, Event, GlobalModel, Plan
-from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.headers import EVALUATION_FIELDS, FACTS
 from fluffle.schemas.letters import Letter
 from fluffle.schemas.progress import QUEUED, Progress
@@ -106,9 +105,7 @@ class Gate:
         #: The newest model, and the hashes of the last models that were written to the audit log.
         self._newest: Envelope | None = None
         self._logged: deque[str] = deque(maxlen=_MODELS)
-        #: The headers of the model that this gate has returned last.
-        self.last_headers: ModelHeaders | None = None
-        self._said = ""
+        self._last_line = ""
         #: Why the policy has let the site wait, at the last look for a model.
         self.why_closed = ""
         logged_policy = None
@@ -182,7 +179,7 @@ class Gate:
         self._refresh()
         closed = self.why_closed = self._objection_to_updates()
         if closed:
-            self._say(f"{closed}; waiting")
+            self._log_once(f"{closed}; waiting")
             time.sleep(timeout_s)
             return None
         return self._received(wait(newer_than, timeout_s))
@@ -421,7 +418,6 @@ class Gate:
         if envelope is None or envelope is self._newest:
             return envelope
         self._newest = envelope
-        self.last_headers = ModelHeaders.of(envelope.headers)
         try:
             model = envelope.message()
         except DecodeError:
@@ -446,9 +442,9 @@ class Gate:
             self._logged.append(str(about["body_sha256"]))
             self._audit.add("received", **about, **({"objection": objection} if objection else {}))
 
-    def _say(self, text: str) -> None:
-        if text != self._said:
-            self._said = text
+    def _log_once(self, text: str) -> None:
+        if text != self._last_line:
+            self._last_line = text
             _log.info(text)
 
 

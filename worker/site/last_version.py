@@ -10,9 +10,10 @@ from pathlib import Path
 
 from fluffle.base.errors import contained, describe
 from fluffle.broker import Closed, Recalled
-from fluffle.schemas import GlobalModel, Plan, UserError
+from fluffle.schemas import Plan, UserError
 from fluffle.schemas.messages import ModelNotice
 from fluffle.worker.child.process import Interrupted
+from fluffle.worker.services.incoming import ReceivedModel
 from fluffle.worker.site.child_trainer import ChildTrainer
 from fluffle.worker.site.comparison import Candidate, Comparison, compared
 from fluffle.worker.site.context import SiteContext
@@ -29,12 +30,13 @@ _log = logging.getLogger(__name__)
 
 
 def keep_last_version(
-    site: SiteContext, model: GlobalModel, folder: Path | None, part: Participation | None
+    site: SiteContext, received: ReceivedModel, folder: Path | None, part: Participation | None
 ) -> None:
     """Measure and store a run's last version, also if the site was away when the run ended.
 
     part: None if the site was away.
     """
+    model = received.model
     plan = model.plan
     if not plan.admits(site.client) or site.gate.policy.objection_to(plan):
         return
@@ -47,8 +49,8 @@ def keep_last_version(
     try:
         site.choose_task(plan)
         if isinstance(model, ModelNotice):
-            whole = site.with_weights(model)
-            if whole is None or not whole.final:
+            whole = site.with_weights(received)
+            if whole is None or not whole.model.final:
                 raise UserError("its download did not end")
             keep_last_version(site, whole, folder, part)
             return

@@ -68,8 +68,14 @@ class Participation:
     """Begins when a run admits the site, and ends with the run or with the task's approval."""
 
     def __init__(
-        self, site: SiteContext, run_id: str, stay: bool, on_turn: Callable[[Message | None], None]
+        self,
+        site: SiteContext,
+        run_id: str,
+        headers: ModelHeaders,
+        stay: bool,
+        on_turn: Callable[[Message | None], None],
     ) -> None:
+        """headers: those of the model with which the site begins."""
         self.contribution = Contribution(run_id)
         self._site = site
         self._gate = site.gate
@@ -82,7 +88,7 @@ class Participation:
         self._last_sent: SentUpdate | None = None
         #: The leader of the last model, and its version. The audit log has those of earlier starts.
         self._leader: RunStamp | None = None
-        self._version = self._version_before_start()
+        self._version = self._version_before_start(headers)
         #: The newest version that the present leader lacks; 0 if it lacks none.
         self._lost_version = 0
 
@@ -91,14 +97,12 @@ class Participation:
         """What tells the present leader that it lacks versions."""
         return {LOST_VERSION: self._lost_version} if self._lost_version else {}
 
-    def needs_training(self, model: GlobalModel) -> bool:
+    def needs_training(self, model: GlobalModel, headers: ModelHeaders) -> bool:
         """Returns whether the site owes an answer to this model."""
-        newest = self._gate.last_headers
-        assert newest is not None, "the model came through the gate"
-        self._answered = last_answered(self._site.client, model, newest, self._answered)
+        self._answered = last_answered(self._site.client, model, headers, self._answered)
         sent = self._last_sent
         pending = sent if sent and sent.turn.assignment_id in self.contribution.open else None
-        return needs_training(model, newest, self._answered, pending)
+        return needs_training(model, headers, self._answered, pending)
 
     def contribute(self, model: GlobalModel, is_approved: Callable[[GlobalModel], bool]) -> bool:
         """Train, and send the answer. Returns False if the policy has withheld the update.
@@ -159,10 +163,10 @@ class Participation:
         return training
 
     def _send(self, turn: Assignment, training: Training, started: float) -> None:
-        before = self._newest(turn.run)
+        before = self._newest_headers(turn.run)
         if size := self._submit(turn, training.update):
             self.contribution.add(training.update, size)
-            newest = self._newest(turn.run)
+            newest = self._newest_headers(turn.run)
             self._last_sent = SentUpdate(turn, newest.order.version if newest else turn.version)
             passed = time.perf_counter() - started
             _log.info(f"{training}; {human_bytes(size)} sent, {passed:.1f} s in total")
@@ -173,22 +177,21 @@ class Participation:
 
     def share(self, model: GlobalModel, measured: HeldOut) -> None:
         """Send a version's results on held-out examples, if the policy allows it."""
-        newest = self._newest(model.run)
+        newest = self._newest_headers(model.run)
         if evaluation := to_share(measured, model, newest, self._site.client, self._gate.policy):
             before = self._gate.bytes_up
             self._site.shutdown.submit(Envelope.of(evaluation))
             self.contribution.bytes_up += self._gate.bytes_up - before
 
-    def hear_verdicts(self, model: GlobalModel) -> None:
-        """Log what the newest model says about this site's updates."""
-        newest = self._gate.last_headers
-        if newest is None or newest.run_id != self.contribution.run_id:
+    def hear_verdicts(self, model: GlobalModel, headers: ModelHeaders) -> None:
+        """Log what this model says about this site's updates."""
+        if headers.run_id != self.contribution.run_id:
             return
         if model.run != self._leader:
             self._leader = model.run
-            self._hear_of_loss(newest.resumed_from)
+            self._hear_of_loss(headers.resumed_from)
         self._version = model.version
-        for update_id, verdict in self.contribution.hear(newest.verdicts, model.version).items():
+        for update_id, verdict in self.contribution.hear(headers.verdicts, model.version).items():
             self._gate.record("verdict", message_id=update_id, state=verdict)
             if verdict != COUNTED:
                 _warn_of_rejection(update_id, verdict)
@@ -205,16 +208,15 @@ class Participation:
         for update_id in self.contribution.lose_after(resumed_from):
             self._gate.record("verdict", message_id=update_id, state=LOST)
 
-    def _version_before_start(self) -> int:
+    def _version_before_start(self, headers: ModelHeaders) -> int:
         """Returns the last version that an earlier leader has sent, if no loss is logged since."""
-        newest = self._gate.last_headers
-        if newest is None or newest.resumed_from is None:
+        if headers.resumed_from is None:
             return 0
         version = 0
         for entry in self._gate.recorded("received", LOST):
             if entry.get("run_id") != self.contribution.run_id:
                 continue
-            if entry.get("leader") != [newest.order.run_started, newest.order.epoch]:
+            if entry.get("leader") != [headers.order.run_started, headers.order.epoch]:
                 version = entry.get("version", 0)
         return version
 
@@ -246,15 +248,16 @@ class Participation:
         if self._gate.bytes_up == before:
             return 0
         self._answered = Attempt(turn.version, turn.turn - 1)
-        newest = self._newest(turn.run)
+        newest = self._newest_headers(turn.run)
         if newest is not None and newest.order.version == turn.version:
             # The answer is also valid for a newer attempt at this version that arrived meanwhile.
             self._answered = max(self._answered, Attempt(turn.version, newest.order.attempt))
         return self._gate.bytes_up - before
 
-    def _newest(self, run: RunStamp) -> ModelHeaders | None:
+    def _newest_headers(self, run: RunStamp) -> ModelHeaders | None:
         """Returns the newest model's headers, or None if that model belongs to another run."""
-        newest = self._gate.last_headers if self._gate.newest_model() else None
+        envelope = self._gate.newest_model()
+        newest = ModelHeaders.of(envelope.headers) if envelope else None
         return newest if newest and newest.run_id == run.run_id else None
 
 

@@ -8,6 +8,7 @@ import logging
 from typing import Any
 
 from fluffle.plugins.code_files import hashes_of
+from fluffle.schemas import RunStamp
 from fluffle.schemas.studies import MAX_TOLD, Proposal, Retraction, Standing, Standings
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.studies import KeptStudy, Studies
@@ -31,6 +32,7 @@ class StudyDesk:
         self._logged = {(e["study"], e["decided_at"]) for e in gate.recorded("decision")}
         self._stamp: object = None
         self._has_news = False
+        self._leader: RunStamp | None = None
 
     def receive(self, proposal: Proposal) -> None:
         """Store a proposal for this site, if the site takes proposals."""
@@ -76,9 +78,13 @@ class StudyDesk:
             self._has_news = True
         _log.info(f"the organiser has taken back the proposal of the {kept}, which is {state}")
 
-    def repeat(self) -> None:
-        """Let ``catch_up`` tell all decisions again, because the broker may have lost them."""
-        self._stamp = None
+    def note_leader(self, leader: RunStamp) -> None:
+        """Take the sender of a model. After a change of leader, ``catch_up`` tells all decisions
+        again, because the broker may have lost them.
+        """
+        if self._leader not in (None, leader):
+            self._stamp = None
+        self._leader = leader
 
     def catch_up(self) -> bool:
         """Pass on new decisions. The first call also repeats the earlier ones to the organiser, in

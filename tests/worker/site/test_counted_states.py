@@ -13,9 +13,11 @@ from fluffle.aggregator.ledger.view import opened
 from fluffle.base.errors import UserError
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Plan
+from fluffle.schemas.decoded_headers import ModelHeaders
 from fluffle.schemas.messages import order
 from fluffle.worker.engines.registry import make_tried_trainer
 from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.incoming import ReceivedModel
 from fluffle.worker.site.audit import AuditLog
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.policy import SitePolicy
@@ -67,7 +69,8 @@ class World:
         for service in map(self.sites.__getitem__, sites):
             envelope = service._gate.newest_model()
             assert envelope is not None
-            service._on_model_arrived(envelope.model(), 0)
+            received = ReceivedModel(envelope.model(), ModelHeaders.of(envelope.headers))
+            service._on_model_arrived(received, 0)
 
     def rounds(self, count: int) -> None:
         for _ in range(count):
@@ -174,7 +177,7 @@ def test_both_sides_say_what_an_older_backup_has_lost(tmp_path: Path, said: list
     assert any("site-0 reports" in line and "4 versions are lost" in line for line in said)
     assert [len(world.lines(site, "lost")) for site in SITES] == [1, 1, 1]
     world.step("site-0")
-    world.sites["site-0"]._leave()
+    world.sites["site-0"]._membership.leave()
     assert "9 of 15 updates counted, 5 lost with their versions, 1 without a verdict" in said[-1]
 
 
@@ -217,7 +220,7 @@ def test_without_verdicts_a_site_does_not_say_that_nothing_counted(
 ) -> None:
     world = World(tmp_path, "Arrays")
     world.step("site-0")
-    world.sites["site-0"]._leave()
+    world.sites["site-0"]._membership.leave()
     assert "1 updates sent (the aggregator has not said which count);" in said[-1]
 
 

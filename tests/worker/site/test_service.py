@@ -33,6 +33,7 @@ from fluffle.schemas.messages import order, resident_update_id
 from fluffle.worker.services.client_state import ClientStates
 from fluffle.worker.site.gate import Gate
 from fluffle.worker.site.service import _SECRET, ResidentService
+from fluffle.worker.site.state_machine import TIMEOUTS_S
 from fluffle.worker.site.training import seed_for
 from fluffle.worker.tasks import registry as tasks
 from fluffle.worker.tasks.task import examples_of
@@ -436,7 +437,7 @@ def test_a_site_that_is_not_let_in_leaves_and_one_that_stays_waits(
     said: list[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("fluffle.worker.site.service._LIST_COMES_S", 0.0)
+    monkeypatch.setitem(TIMEOUTS_S, "await list", 0.0)
     federation = Scripted()
     federation.port.user = user
     federation.start()
