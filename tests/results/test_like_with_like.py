@@ -88,9 +88,9 @@ def test_any_two_methods_have_one_figure_in_table_curve_and_test(sweep):
         read = read_runs(folders)
         x_of, _ = by_updates(read)
         assert [band(one, x_of, "accuracy").mean[-1] for one in series_of(read)] == both
-        ((_, difference, *_),) = tables.comparison(read)[1]
+        ((_, difference, *_),) = tables.comparison(read).rows
         points = 100 * (wanted[other] - wanted[first])
-        assert float(difference.split()[0]) == pytest.approx(points, abs=0.06)
+        assert float(difference.value.split()[0]) == pytest.approx(points, abs=0.06)
 
 
 def test_the_table_says_what_it_ranks(sweep, tmp_path):
@@ -116,7 +116,7 @@ def test_unlike_results_are_not_ranked(sweep, tmp_path, caplog):
     rows = rows_of(folders)
     assert "set evaluation.by_client = true" in caplog.text
     assert "**" not in write_rows(over_seeds(rows, settings_in(rows)), "markdown", None)
-    assert tables.comparison(read_runs(folders))[1][0][1] == "not comparable"
+    assert tables.comparison(read_runs(folders)).rows[0][1].value == "not comparable"
 
 
 def test_a_mean_of_some_clients_reaches_no_target_and_is_not_ranked(tmp_path):

@@ -30,6 +30,7 @@ from fluffle.results.report.interactive import INTERACTIVE
 from fluffle.results.report.page import write_report
 from fluffle.results.report.style import RC, Empty, digits
 from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.tabular.table import PrintedCell
 from tests.results.conftest import BY_CLIENT
 from tests.runs import write_run
 from tests.toy import write_toy
@@ -169,20 +170,20 @@ def test_the_table_to_the_target_compares_with_the_first_run(
         write_run(tmp_path / "later", clock="virtual", metrics=later, **PRICED),
         write_run(tmp_path / "never", clock="virtual", metrics=never, **PRICED),
     ]
-    rows = dict(tables.to_target([virtual, *read_runs(folders)]))
+    rows = tables.to_target([virtual, *read_runs(folders)])
     # Then each measure says what it took, and how much more than the first
-    assert rows["updates"][:2] == [("2", ""), ("5", "2.5 ×")]
-    assert rows["time"][:2] == [("10.0 s", ""), ("20.0 s", "2.0 ×")]
-    assert rows["sent"][:2] == [("2.20 kB", ""), ("5.50 kB", "2.5 ×")]
-    assert rows["cost"][:2] == [("50.0 EUR", ""), ("100 EUR", "2.0 ×")]
-    assert rows["time"][2] == ("not reached, best 10.0 %", "")
+    assert rows["updates"][:2] == [PrintedCell("2"), PrintedCell("5", remark="2.5 ×")]
+    assert rows["time"][:2] == [PrintedCell("10.0 s"), PrintedCell("20.0 s", remark="2.0 ×")]
+    assert rows["sent"][:2] == [PrintedCell("2.20 kB"), PrintedCell("5.50 kB", remark="2.5 ×")]
+    assert rows["cost"][:2] == [PrintedCell("50.0 EUR"), PrintedCell("100 EUR", remark="2.0 ×")]
+    assert rows["time"][2] == PrintedCell("not reached, best 10.0 %")
 
 
 def test_virtual_seconds_are_not_compared_with_real_ones(real: RunData, virtual: RunData) -> None:
-    rows = dict(tables.to_target([virtual, real]))
-    assert rows["time"][1] == ("10.0 s", "")
-    assert rows["updates"][1] == ("2", "1.0 ×")
-    assert rows["cost"][1] == ("–", "")
+    rows = tables.to_target([virtual, real])
+    assert rows["time"][1] == PrintedCell("10.0 s")
+    assert rows["updates"][1] == PrintedCell("2", remark="1.0 ×")
+    assert rows["cost"][1] == PrintedCell("–")
 
 
 def test_numbers_have_three_digits() -> None:

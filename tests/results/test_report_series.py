@@ -16,6 +16,7 @@ from fluffle.results.report.data import RunData, read_runs
 from fluffle.results.report.page import write_report
 from fluffle.results.report.series import series_of, together
 from fluffle.results.report.style import bar, line, marker
+from fluffle.tabular.table import PrintedCell
 from tests.runs import write_run
 
 #: Accuracies at versions 1 and 2, by method and seed.
@@ -83,16 +84,21 @@ def test_tables_have_a_column_for_each_series(runs: list[RunData]) -> None:
 
 
 def test_who_never_reaches_the_target_is_counted_and_said(runs: list[RunData]) -> None:
-    rows = dict(tables.to_target(runs))
+    rows = tables.to_target(runs)
     # Two of three plain runs reach 75 %, at the second version; of the others one at the first
-    assert rows["updates"] == [("5 (reached by 2 of 3 runs)", ""), ("4 ± 1.7", "0.80 ×")]
-    none = dict(tables.to_target([run for run in runs if run.label in ("plain-1", "prox-1")]))
-    assert none["updates"][0] == ("not reached, best 70.0 %", "")
+    assert rows["updates"] == [
+        PrintedCell("5 (reached by 2 of 3 runs)"),
+        PrintedCell("4 ± 1.7", remark="0.80 ×"),
+    ]
+    none = tables.to_target([run for run in runs if run.label in ("plain-1", "prox-1")])
+    assert none["updates"][0] == PrintedCell("not reached, best 70.0 %")
 
 
 def test_series_are_compared_seed_by_seed(runs: list[RunData]) -> None:
-    metric, ((label, difference, p, seeds),) = tables.comparison(runs)
-    assert (metric, label, seeds) == ("accuracy", "proximal_mu 0.1", "3")
+    table = tables.comparison(runs)
+    ((label, difference, p, seeds),) = (map(str, row) for row in table.rows)
+    assert table.heads[1] == "difference in accuracy at the end [95 %]"
+    assert (label, seeds) == ("proximal_mu 0.1", "3")
     # As SciPy's own paired test has it
     plain, prox = ([c[1] for (m, _), c in CURVES.items() if m == method] for method in MU)
     expected = stats.ttest_rel(prox, plain)
@@ -104,7 +110,7 @@ def test_series_are_compared_seed_by_seed(runs: list[RunData]) -> None:
 def test_seeds_that_do_not_meet_are_not_compared(tmp_path: Path) -> None:
     keys = [("plain", 1), ("plain", 2), ("prox", 3), ("prox", 4)]
     runs = read_runs([write(tmp_path, *key, (0.1, 0.2 + key[1] / 10)) for key in keys])
-    assert tables.comparison(runs)[1] == [
+    assert [tuple(map(str, row)) for row in tables.comparison(runs).rows] == [
         ("proximal_mu 0.1", "–", "–", "fewer than two common seeds")
     ]
 

@@ -7,8 +7,8 @@ import json
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
 from fluffle.aggregator.ledger.facts.history import TRAIN
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.base.rows import Row
 from fluffle.schemas.spread import PERSONAL
+from fluffle.tabular.rows import Row
 
 _COUNTS = ("updates", "dropouts", "failures", "bytes_up", "bytes_down")
 

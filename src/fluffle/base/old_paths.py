@@ -49,7 +49,7 @@ MOVED = {
     "experiment_file": "config.experiment_file",
     "export": "results.export",
     "heatmap": "results.heatmap",
-    "history": "base.rows",
+    "history": "tabular.rows",
     "initial": "runner.initial_weights",
     "invocation": "base.invocation",
     "launch": "runner.launch",

@@ -62,7 +62,7 @@ def export(log: LogFile, out: Path | None = None) -> None:
     out: The CSV file to write. Default: standard output.
     """
     from fluffle.base.outputs import may_replace, trying_to
-    from fluffle.base.rows import as_csv
+    from fluffle.tabular.csv import as_csv
     from fluffle.worker.site import audit
 
     audit.verify(log)

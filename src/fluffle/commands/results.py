@@ -42,22 +42,26 @@ def results(
     from fluffle.base.logs import to_stderr, written_by
     from fluffle.results.run import Run
     from fluffle.sweeps import results as made
+    from fluffle.tabular.formats import (
+        PAPER_FORMATS,
+        SUFFIXES,
+        check_format,
+    )
 
     context.with_resource(written_by(to_stderr))
     kind = "json" if json else kind
-    if kind not in made.SUFFIXES:
-        raise UserError(f"--format {kind}: choose {', '.join(made.SUFFIXES)}")
-    if caption and kind not in ("latex", "markdown"):
+    check_format(kind)
+    is_printed = kind in PAPER_FORMATS
+    if caption and not is_printed:
         raise UserError(f"--format {kind} has no caption. Remove --caption, or choose latex.")
     rows = made.rows_of(folders, target)
     if not rows:
         raise UserError("There are no results yet: no run in these folders has a version.")
     if names:
         rows = made.with_names(rows, names)
-    if over_seeds or kind in ("latex", "markdown"):
+    if over_seeds or is_printed:
         made.warn_of_unlike(rows)
     text_of = made.caption_of(rows, Run(rows[0]["run"]), over_seeds) if caption else ""
-    is_printed = kind in ("latex", "markdown")
     deciding = made.deciding_columns(
         rows, (Run(row["run"]).experiment for row in rows if is_printed)
     )
@@ -65,7 +69,7 @@ def results(
     if over_seeds:
         rows = made.over_seeds(rows, made.settings_in(rows))
     if out is not None:
-        may_replace(out, [made.SUFFIXES[kind]], "--out")
+        may_replace(out, [SUFFIXES[kind]], "--out")
     wanted = [name.strip() for name in columns.split(",")] if columns else []
     text = made.write_rows(
         rows, kind, out, wanted=wanted, target=target, caption=text_of, deciding=deciding

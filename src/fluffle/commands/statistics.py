@@ -108,13 +108,11 @@ def _as_json(pooled: Pooled, absent: dict[str, str]) -> dict[str, Any]:
 
 
 def _print_table(console: Console, rows: list[list[str]]) -> None:
-    from rich.table import Column, Table
+    from fluffle.tabular.table import PrintedTable
+    from fluffle.tabular.terminal import as_rich_table
 
-    heads = [Column(head, overflow="fold") for head in rows[0]]
-    table = Table(*heads, box=None, pad_edge=False)
-    for row in rows[1:]:
-        table.add_row(*(printable(cell, 80) for cell in row))
-    console.print(table)
+    cells = [[printable(cell, 80) for cell in row] for row in rows[1:]]
+    console.print(as_rich_table(PrintedTable.from_rows(rows[0], cells), overflow="fold"))
     console.print()
 
 

@@ -157,7 +157,6 @@ def of_broker(url: str, federation: str) -> dict[str, Any]:
 
 
 def _print_run(console: Console, run: dict[str, Any]) -> None:
-    from rich.table import Table
     from rich.text import Text
 
     from fluffle.aggregator.ledger.facts.sites import Site
@@ -165,6 +164,8 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from fluffle.monitor.participation import failed_client_rows, small_version_rows
     from fluffle.monitor.standstill import rejected_text, why_rejected
     from fluffle.schemas.criterion import metric_text
+    from fluffle.tabular.table import PrintedTable
+    from fluffle.tabular.terminal import as_rich_table
 
     rejected = rejected_text(run["updates_rejected"])
     lines = [
@@ -186,12 +187,12 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     print_in_two_columns(console, lines)
     if run["sites"]:
         heads = ("site", "last seen", "trained from", "counted", "failed", "rejected")
-        table = Table(*heads, box=None)
+        rows = []
         for site in run["sites"]:
             version = "–" if site["version"] is None else f"version {site['version']}"
             numbers = (str(site[key]) for key in ("counted", "failed", "rejected"))
-            table.add_row(Text(Site(**site).label), _ago(site["seen_at"]), version, *numbers)
-        console.print(table)
+            rows.append([Site(**site).label, _ago(site["seen_at"]), version, *numbers])
+        console.print(as_rich_table(PrintedTable.from_rows(heads, rows), indent=True))
         _print_site_metrics(console, run["sites"])
         for site in run["sites"]:
             if why := why_rejected(site["counted"], site["reasons"]):
@@ -199,17 +200,14 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
 
 
 def _print_site_metrics(console: Console, sites: list[dict[str, Any]]) -> None:
-    from rich.table import Table
     from rich.text import Text
 
     from fluffle.aggregator.ledger.facts.sites import Site
     from fluffle.monitor.site_table import site_table
+    from fluffle.tabular.terminal import as_rich_table
 
-    if rows := site_table([Site(**site) for site in sites]):
-        table = Table(*rows[0], box=None)
-        for row in rows[1:]:
-            table.add_row(*map(Text, row))
-        console.print("", table)
+    if table := site_table([Site(**site) for site in sites]):
+        console.print("", as_rich_table(table, indent=True))
     for site in sites:
         if site["far"]:
             console.print(Text(f"{site['name']}: {site['far']}", "yellow"))

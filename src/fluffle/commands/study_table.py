@@ -56,14 +56,17 @@ def table(
     from fluffle.runner.assessing import Inquiry
     from fluffle.schemas.tables.participation import SITE_NAME
     from fluffle.sweeps.plan import is_sweep
-    from fluffle.sweeps.results import SUFFIXES, run_folders
+    from fluffle.sweeps.results import run_folders
     from fluffle.sweeps.sweep import Sweep
+    from fluffle.tabular.formats import (
+        FORMAT_BY_SUFFIX,
+        SUFFIXES,
+        check_format,
+    )
 
     context.with_resource(written_by(to_stderr))
-    by_suffix = {suffix: name for name, suffix in SUFFIXES.items()}
-    kind = kind or by_suffix.get(out.suffix if out else "", "markdown")
-    if kind not in SUFFIXES:
-        raise UserError(f"--format {kind}: choose {', '.join(SUFFIXES)}")
+    kind = kind or FORMAT_BY_SUFFIX.get(out.suffix if out else "", "markdown")
+    check_format(kind)
     if out is not None:
         may_replace(out, [SUFFIXES[kind]], "--out")
     for name in validator or ():
@@ -103,19 +106,16 @@ def _assess(version: ChosenVersion, inquiry: Inquiry, data: Path | None) -> None
 
 
 def _write(results: Sequence[StudyResult], kind: str, out: Path | None) -> str | None:
-    from fluffle.results.paper_tables import latex, markdown
-    from fluffle.results.study.texts import caption_of, columns_of, rows_of
-    from fluffle.sweeps.results import write_rows, written
+    from fluffle.results.study.texts import rows_of, table_of
+    from fluffle.tabular.formats import (
+        PAPER_FORMATS,
+        export_rows,
+        export_tables,
+    )
 
-    if kind not in ("latex", "markdown"):
-        return write_rows([row for result in results for row in rows_of(result)], kind, out)
-    tables = [
-        latex(columns_of(one), caption_of(one), f"sites{one.choice.suffix}")
-        if kind == "latex"
-        else markdown(columns_of(one), caption_of(one))
-        for one in results
-    ]
-    return written("\n".join(tables), out)
+    if kind in PAPER_FORMATS:
+        return export_tables([table_of(result) for result in results], kind, out)
+    return export_rows([row for result in results for row in rows_of(result)], kind, out)
 
 
 def _draw(results: Sequence[StudyResult], folder: Path) -> None:

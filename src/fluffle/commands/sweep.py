@@ -263,28 +263,18 @@ def _number(word: str) -> float:
 
 def _print(done: Sweep, target: float | None) -> None:
     from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
 
     from fluffle.results import paper_tables
     from fluffle.sweeps.results import deciding_columns, settings_in
+    from fluffle.tabular.terminal import as_rich_table
 
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = 160  # for a file or a pipe
     rows = done.table_rows(target)
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    columns = paper_tables.table(
-        rows,
-        _columns(rows, deciding_columns(done.rows(target), done.plan.experiments)),
-        settings_in(rows),
-        target,
-    )
-    for column in columns:
-        table.add_column(column.title, justify="right" if column.is_number else "left")
-    for cells in zip(*(column.texts for column in columns), strict=True):
-        table.add_row(*map(Text, cells))
-    console.print(table)
+    names = _columns(rows, deciding_columns(done.rows(target), done.plan.experiments))
+    table = paper_tables.table(rows, names, settings_in(rows), target)
+    console.print(as_rich_table(table, head_style="dim"))
     folder = done.folder
     console.print(f"tables  {folder / 'table.csv'}, {folder / 'runs.csv'}", soft_wrap=True)
     wanted = () if target is None else ("--target", str(target))
@@ -301,8 +291,9 @@ def _columns(rows: Sequence[dict[str, Any]], deciding: Sequence[str] = ()) -> li
     the costs of reaching the target, and failures if there are any.
     """
     from fluffle.results.paper_tables import FOLDS, LEFT_OUT, MEASURED_ON, NAME, TRAINED_AS
+    from fluffle.tabular.rows import columns
 
-    names = list(dict.fromkeys(name for row in rows for name in row))
+    names = columns(rows)
     first = names[: names.index("seeds") + 1] if "seeds" in names else []
     if NAME in first:
         first = [name for name in first if name in (NAME, TRAINED_AS, "seeds")]

@@ -1,4 +1,4 @@
-"""The metrics that sites have shared, as a table of texts for ``fluffle status`` and the report."""
+"""The metrics that sites have shared, as a table for ``fluffle status`` and the report."""
 
 from __future__ import annotations
 
@@ -8,28 +8,30 @@ from collections.abc import Mapping, Sequence
 from fluffle.aggregator.coordinator.site_means import mean
 from fluffle.aggregator.ledger.facts.sites import Site
 from fluffle.schemas.criterion import metric_text
+from fluffle.tabular.table import PrintedTable
 
 #: The largest number of metrics that get a column.
 _COLUMNS = 4
 
 
-def site_table(sites: Sequence[Site]) -> list[list[str]]:
-    """Returns the heads, a row for each site, and a row with the mean of their newest metrics. The
-    table is empty if no site shares metrics.
+def site_table(sites: Sequence[Site]) -> PrintedTable | None:
+    """Returns a row for each site, and a row with the mean of their newest metrics; None if no site
+    shares metrics.
     """
     shared = [site.metrics for site in sites if site.metrics]
     if not shared:
-        return []
+        return None
     counts = Counter(name for metrics in shared for name in metrics)
     names = sorted(counts, key=lambda name: (name != "accuracy", name != "loss", -counts[name]))
     names = names[:_COLUMNS]
-    rows = [["site", "version", "held out", *names]]
+    rows = []
     for site in sites:
         version = "not shared" if site.evaluated_version is None else str(site.evaluated_version)
         held_out = f"{site.held_out:,}" if site.held_out else "–"
         rows.append([site.label, version, held_out, *_cells(site.metrics, names)])
     staying = [site.metrics for site in sites if site.metrics and not site.withdrawn]
-    return [*rows, ["mean of sites", "", "", *_cells(mean(staying), names)]]
+    rows.append(["mean of sites", "", "", *_cells(mean(staying), names)])
+    return PrintedTable.from_rows(["site", "version", "held out", *names], rows)
 
 
 def _cells(metrics: Mapping[str, float], names: Sequence[str]) -> list[str]:

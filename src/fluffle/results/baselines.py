@@ -13,10 +13,10 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.base.durable import replace_file
 from fluffle.base.invocation import to_paste
 from fluffle.base.outputs import trying_to
-from fluffle.base.rows import Row
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import MEASURES
+from fluffle.tabular.rows import Row
 
 _log = logging.getLogger(__name__)
 

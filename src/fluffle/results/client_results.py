@@ -16,10 +16,10 @@ from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import opened
 from fluffle.base.durable import replace_file
-from fluffle.base.rows import Row
 from fluffle.results.baselines import baselines_of
 from fluffle.results.clients_file import CLIENTS, TEST, stored_rows
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.tabular.rows import Row
 
 if TYPE_CHECKING:
     from fluffle.worker.training.interface import LocalTrainer

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.base.rows import Row
 from fluffle.schemas import UserError
+from fluffle.tabular.rows import Row
 
 _log = logging.getLogger(__name__)
 

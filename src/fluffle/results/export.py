@@ -25,7 +25,6 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.base.outputs import may_replace, trying_to
-from fluffle.base.rows import as_csv
 from fluffle.base.sizes import human_bytes
 from fluffle.results.clients_file import number_of
 from fluffle.results.model import (
@@ -45,6 +44,7 @@ from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.provenance import ExampleFacts
 from fluffle.schemas.tensors import FROZEN, model_groups
+from fluffle.tabular.csv import as_csv
 from fluffle.worker.engines.model_files import ADAPTER, ADAPTER_CONFIG, BEST, saves_trained
 from fluffle.worker.services.client_state import STATES, ClientStates
 from fluffle.worker.tasks.named_arrays import readable, write_npz

@@ -1,23 +1,17 @@
-"""Tables of a run as rows, or as pandas DataFrames if pandas is installed."""
+"""The rows of ``Run.updates``, and the warning that a library for a run's results is missing."""
 
 from __future__ import annotations
 
 import json
 import warnings
-from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fluffle.aggregator.ledger.facts.history import TRAIN
 from fluffle.aggregator.ledger.view import opened, updates
-from fluffle.base.errors import needs
 from fluffle.base.invocation import to_install
 from fluffle.base.logs import are_installed
-from fluffle.base.rows import Row, columns
-
-if TYPE_CHECKING:
-    import pandas as pd
+from fluffle.tabular.rows import Row
 
 _OF_UPDATE = (
     "update_id",
@@ -69,11 +63,3 @@ def warn_of_missing() -> None:
                 f"{needs_it} need {library}, which is not installed: {to_install(extra)}",
                 stacklevel=3,
             )
-
-
-def frame(rows: Sequence[Row], index: str | None = None) -> pd.DataFrame:
-    """Returns these rows as a pandas DataFrame. Raises: UserError if pandas is not installed."""
-    with needs("pandas", "Tables need pandas"):
-        import pandas as pd
-    made = pd.DataFrame(list(rows), columns=columns(rows))
-    return made if index is None or index not in made else made.set_index(index)

@@ -1,32 +1,27 @@
-"""Tables for people: for a terminal, for LaTeX (booktabs) and for Markdown.
+"""Chooses the columns, units and digits of runs' results, for a terminal or a paper.
 
 The head of a column names the unit of its numbers. The spread over the seeds decides how many
-digits the numbers have. The best result of a column is bold. Files in CSV, JSON and Parquet have
-all digits (``results``).
+digits the numbers have. The best result of a column is bold.
 """
 
 from __future__ import annotations
 
-import logging
 import math
-import re
 import statistics
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import replace
 
 from fluffle.base.durations import seconds_unit
-from fluffle.base.rows import Row, columns
 from fluffle.base.sizes import bytes_unit
-from fluffle.config.differences import shortened, shown
-from fluffle.results.markup import in_latex, in_markdown, unknown_to_latex
+from fluffle.config.differences import shown
 from fluffle.results.measure import are_alike
 from fluffle.results.variants import CODE_HASH, DATA_HASH
 from fluffle.schemas import UserError
 from fluffle.schemas.criterion import NAMED, SITE_MEAN
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables.data import FOLD
-
-_log = logging.getLogger(__name__)
+from fluffle.tabular.rows import Row, columns
+from fluffle.tabular.table import PrintedCell, PrintedColumn, PrintedTable
 
 #: The column with the names of settings, if the user gave any.
 NAME = "case"
@@ -60,40 +55,6 @@ _RESULTS = ("accuracy", "time_s")
 _COSTS = ("target_time_s", "reached")
 
 
-@dataclass(frozen=True)
-class Cell:
-    """A value of a printed table, and its spread over the seeds if it has one."""
-
-    value: str
-    spread: str = ""
-
-    def __str__(self) -> str:
-        return f"{self.value} ± {self.spread}" if self.spread else self.value
-
-
-@dataclass(frozen=True)
-class PrintedColumn:
-    """A column of a printed table, with its cells as text."""
-
-    head: str
-    #: The second line of the head: the unit, and the target.
-    unit: str
-    cells: Sequence[Cell]
-    #: The rows with the best value; empty if the column has no best value.
-    best: frozenset[int]
-    is_number: bool
-
-    @property
-    def title(self) -> str:
-        """The column's head as text on one line."""
-        return f"{self.head} {self.unit}".strip()
-
-    @property
-    def texts(self) -> list[str]:
-        """The cells without markup."""
-        return [str(cell) for cell in self.cells]
-
-
 def chosen(
     rows: Sequence[Row],
     wanted: Sequence[str],
@@ -107,26 +68,28 @@ def chosen(
     target accuracy.
     Raises: UserError if there is no such column.
     """
-    there = [name for name in columns(rows) if not is_spread(name, rows)]
-    if unknown := [name for name in wanted if name not in there]:
-        raise UserError(f"There is no column {unknown[0]}. These results have {', '.join(there)}.")
+    available = [name for name in columns(rows) if not is_spread(name, rows)]
+    if unknown := [name for name in wanted if name not in available]:
+        raise UserError(
+            f"There is no column {unknown[0]}. These results have {', '.join(available)}."
+        )
     if not wanted:
         has_accuracy = any(row.get("accuracy") is not None for row in rows)
         metrics = _RESULTS if has_accuracy else ("loss", "time_s")
-        costs = [n for n in _COSTS if n in there and (n != "reached" or not _all_reached(rows))]
-        wanted = [n for n in (metrics[:1] if costs else metrics) if n in there] + costs
+        costs = [n for n in _COSTS if n in available and (n != "reached" or not _all_reached(rows))]
+        wanted = [n for n in (metrics[:1] if costs else metrics) if n in available] + costs
         # A single run of a method such as Ditto has two results.
         if any(row.get(_OWN) not in (None, row.get("accuracy")) for row in rows):
             wanted.insert(1, _OWN)
         wanted = [*dict.fromkeys([*deciding, *wanted])]
-    identifying = [name for name in (NAME, CODE_HASH, DATA_HASH, TRAINED_AS) if name in there]
+    identifying = [name for name in (NAME, CODE_HASH, DATA_HASH, TRAINED_AS) if name in available]
     first = [
-        *(identifying if NAME in there else settings),
-        *(n for n in ("seed", FOLD) if n in there),
+        *(identifying if NAME in available else settings),
+        *(n for n in ("seed", FOLD) if n in available),
     ]
     if any(name in (*settings, "run", "seed") for name in wanted):
         first = []
-    marks = [name for name in (LEFT_OUT, MEASURED_ON) if name in there and name not in wanted]
+    marks = [name for name in (LEFT_OUT, MEASURED_ON) if name in available and name not in wanted]
     return [*first, *wanted, *marks]
 
 
@@ -136,71 +99,18 @@ def is_spread(name: str, rows: Sequence[Row]) -> bool:
 
 
 def table(
-    rows: Sequence[Row], names: Sequence[str], settings: Sequence[str], target: float | None = None
-) -> list[PrintedColumn]:
-    """Returns these columns as text. Settings and seeds are shown as they were given."""
-    return [
-        _setting(rows, name)
-        if name in (*settings, "run", "seed", "seeds", FOLD, FOLDS)
-        else _column(rows, name, target)
-        for name in names
+    rows: Sequence[Row],
+    names: Sequence[str],
+    settings: Sequence[str],
+    target: float | None = None,
+    caption: str = "",
+) -> PrintedTable:
+    """Returns a table of these columns. Settings and seeds are shown as they were given."""
+    unrounded = (*settings, "run", "seed", "seeds", FOLD, FOLDS)
+    printed = [
+        _setting(rows, name) if name in unrounded else _column(rows, name, target) for name in names
     ]
-
-
-def latex(printed: Sequence[PrintedColumn], caption: str = "", label: str = "results") -> str:
-    """Returns the table in LaTeX (booktabs). With a caption, LaTeX chooses the table's place."""
-    heads = [[in_latex(_capital(column.head)) for column in printed]]
-    heads += [[in_latex(column.unit) for column in printed]] if any(c.unit for c in printed) else []
-    places = "".join("r" if column.is_number else "l" for column in printed)
-    lines = [
-        rf"\begin{{tabular}}{{@{{}}{places}@{{}}}}",
-        r"\toprule",
-        *(rf"{' & '.join(head)} \\" for head in heads),
-        r"\midrule",
-        *(rf"{' & '.join(cells)} \\" for cells in _rows(printed, _latex_cell)),
-        r"\bottomrule",
-        r"\end{tabular}",
-    ]
-    if caption:
-        lines = [
-            r"\begin{table}",
-            r"\centering",
-            r"\small",
-            r"\setlength{\tabcolsep}{3pt}",
-            rf"\caption{{{in_latex(caption)}}}",
-            rf"\label{{tab:{label}}}",
-            r"\medskip",
-            *lines,
-            r"\end{table}",
-        ]
-    text = "\n".join(lines) + "\n"
-    if unknown := unknown_to_latex(text):
-        _log.warning(
-            "pdfLaTeX cannot print %s with its default fonts. Compile the table with XeLaTeX or "
-            "LuaLaTeX, and a font that has these characters.",
-            shortened(unknown, 20),
-        )
-    return text
-
-
-def markdown(printed: Sequence[PrintedColumn], caption: str = "") -> str:
-    """Returns the table in Markdown, with its caption above it."""
-    lines = [
-        f"| {' | '.join(in_markdown(_capital(column.title)) for column in printed)} |",
-        f"| {' | '.join('---:' if column.is_number else '---' for column in printed)} |",
-        *(f"| {' | '.join(cells)} |" for cells in _rows(printed, _markdown_cell)),
-    ]
-    return "\n".join([*([in_markdown(caption), ""] if caption else []), *lines]) + "\n"
-
-
-def _capital(head: str) -> str:
-    """Returns the head with a capital letter, unless it begins with a symbol such as p or μ."""
-    return head[0].upper() + head[1:] if re.match("[a-z]{2}", head) else head
-
-
-def _rows(printed: Sequence[PrintedColumn], form: Callable[[Cell, bool], str]) -> list[list[str]]:
-    count = len(printed[0].cells) if printed else 0
-    return [[form(column.cells[i], i in column.best) for column in printed] for i in range(count)]
+    return PrintedTable(printed, caption)
 
 
 def _setting(rows: Sequence[Row], name: str) -> PrintedColumn:
@@ -208,7 +118,7 @@ def _setting(rows: Sequence[Row], name: str) -> PrintedColumn:
     is_number = all(isinstance(v, int | float) and not isinstance(v, bool) for v in values)
     # A name is never shortened, because two names may differ only at their ends.
     texts = [str(value) if name == NAME and value else shown(value) for value in values]
-    return of_text(_head(name), texts, is_number)
+    return PrintedColumn(_head(name), texts, is_number)
 
 
 def _head(name: str) -> str:
@@ -219,24 +129,30 @@ def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColu
     values = [row.get(name) for row in rows]
     head = _head(name)
     if name == "reached":
-        return of_text(head, [*map(_reached, rows)], True)
+        return PrintedColumn(head, [*map(_reached, rows)], is_number=True)
     if any(isinstance(value, str | bool | list | dict) for value in values):
-        return of_text(head, ["–" if value is None else str(value) for value in values], False)
+        return PrintedColumn(head, ["–" if value is None else str(value) for value in values])
     spreads = [_spread(row, name) for row in rows]
-    by, unit = _unit(name, max((abs(value) for value in values if value is not None), default=0))
-    most = _decimals([v / by for v in values if v is not None], [s / by for s in spreads if s])
+    divisor, unit = _unit(
+        name, max((abs(value) for value in values if value is not None), default=0)
+    )
+    most = _decimals(
+        [v / divisor for v in values if v is not None], [s / divisor for s in spreads if s]
+    )
     cells = []
     for value, spread in zip(values, spreads, strict=True):
         # If a cell has a larger spread than the other cells, it gets fewer digits.
-        places = min(most, _decimals([], [spread / by])) if spread else most
+        places = min(most, _decimals([], [spread / divisor])) if spread else most
         if value and any(spreads) and not spread:  # a constant gets at most four digits
-            places = min(most, max(0, 3 - math.floor(math.log10(abs(value / by)))))
-        of_both = ["" if v is None else _number(v / by, places) for v in (value, spread)]
-        cells.append(Cell("–") if value is None else Cell(*of_both))
-    under = f"({unit})" if unit else ""
+            places = min(most, max(0, 3 - math.floor(math.log10(abs(value / divisor)))))
+        texts = ["" if v is None else _number(v / divisor, places) for v in (value, spread)]
+        cells.append(PrintedCell("–") if value is None else PrintedCell(*texts))
+    unit = f"({unit})" if unit else ""
     if name.startswith("target_") and target is not None:
-        under = f"to {target * 100:.4g} % {under}".strip()
-    return PrintedColumn(head, under, cells, _best(rows, name, cells), True)
+        unit = f"to {target * 100:.4g} % {unit}".strip()
+    for index in _best(rows, name, cells):
+        cells[index] = replace(cells[index], is_best=True)
+    return PrintedColumn(head, cells, is_number=True, unit=unit)
 
 
 def _spread(row: Row, name: str) -> float | None:
@@ -251,11 +167,6 @@ def _reached(row: Row) -> str:
     if "seeds" in row:
         return f"{row['reached']} of {_count(row)}"
     return "yes" if row["reached"] else "no"
-
-
-def of_text(head: str, texts: Sequence[str], is_number: bool) -> PrintedColumn:
-    """Returns a column whose cells are these texts."""
-    return PrintedColumn(head, "", [Cell(text) for text in texts], frozenset(), is_number)
 
 
 def _unit(name: str, most: float) -> tuple[float, str]:
@@ -284,7 +195,7 @@ def _number(value: float, places: int) -> str:
     return f"{round(value, places):,.{max(0, places)}f}"
 
 
-def _best(rows: Sequence[Row], name: str, cells: Sequence[Cell]) -> frozenset[int]:
+def _best(rows: Sequence[Row], name: str, cells: Sequence[PrintedCell]) -> frozenset[int]:
     """Returns the rows that show the best value. Equal texts are equally good. For the costs of a
     target accuracy, only settings that reached the target with every seed are compared.
     """
@@ -318,17 +229,3 @@ def _count(row: Row) -> int:
 
 def _all_reached(rows: Sequence[Row]) -> bool:
     return all(row["reached"] == _count(row) for row in rows if "reached" in row)
-
-
-def _latex_cell(cell: Cell, is_best: bool) -> str:
-    value = cell.value
-    spread = cell.spread
-    if not re.fullmatch(r"-?\d[\d,.]*", value):
-        return "--" if value == "–" else in_latex(value)
-    text = value.replace(",", "{,}") + (rf" \pm {spread.replace(',', '{,}')}" if spread else "")
-    return rf"$\mathbf{{{text}}}$" if is_best else f"${text}$"
-
-
-def _markdown_cell(cell: Cell, is_best: bool) -> str:
-    text = in_markdown(str(cell))
-    return f"**{text}**" if is_best else text

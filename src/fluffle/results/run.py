@@ -24,10 +24,11 @@ from fluffle.base.logs import as_python_warnings
 from fluffle.plugins.user_code import as_registered, registered
 from fluffle.results.client_results import with_results
 from fluffle.results.clients_file import number_of
-from fluffle.results.frames import frame, update_rows
+from fluffle.results.frames import update_rows
 from fluffle.results.model import TRAINED_WITH, Places, last_stage, plan_of_run, run_model
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.encoding import Encoding
+from fluffle.tabular.dataframe import as_dataframe
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -159,12 +160,12 @@ class Run:
         The columns are those of ``fluffle export --format csv``.
         """
         with opened(self.folder) as ledger:
-            return frame(history(ledger), "version")
+            return as_dataframe(history(ledger), "version")
 
     @property
     def updates(self) -> pd.DataFrame:
         """A data frame with a row for each aggregated update. It needs pandas."""
-        return frame(update_rows(self.folder))
+        return as_dataframe(update_rows(self.folder))
 
     @property
     def clients(self) -> pd.DataFrame:
@@ -176,7 +177,7 @@ class Run:
         ``pooled_accuracy``, ``alone_accuracy`` and so on.
         """
         with opened(self.folder) as ledger:
-            return frame(with_results(ledger, client_rows(ledger)), "client")
+            return as_dataframe(with_results(ledger, client_rows(ledger)), "client")
 
     # ---- its model
 

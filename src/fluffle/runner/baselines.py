@@ -17,7 +17,6 @@ from fluffle.aggregator.ledger.facts.client_rows import client_rows
 from fluffle.aggregator.ledger.provenance import change_of
 from fluffle.aggregator.ledger.view import Facts, facts, opened, recorded
 from fluffle.aggregator.run_context import RunContext
-from fluffle.base.rows import Row
 from fluffle.results.baselines import ALONE, FEDERATED, POOLED, Baseline, Baselines, Metrics
 from fluffle.results.client_results import has_results_by_client, measure_clients
 from fluffle.results.model import Places, last_stage, plan_of_run
@@ -25,6 +24,7 @@ from fluffle.results.paper_tables import TRAINED_AS
 from fluffle.runner.initial_weights import began_with, fitted, initial_weights
 from fluffle.runner.launch import described, expect_run_in
 from fluffle.schemas import Plan, Tensors, UserError
+from fluffle.tabular.rows import Row
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure

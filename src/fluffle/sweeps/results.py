@@ -24,10 +24,7 @@ from fluffle.aggregator.ledger.facts.version_sizes import SmallVersions
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import opened
-from fluffle.base.errors import needs
 from fluffle.base.logs import warn
-from fluffle.base.outputs import trying_to
-from fluffle.base.rows import Row, as_csv, columns, of_one_type
 from fluffle.config.differences import comparable, differences, not_defaults
 from fluffle.monitor.participation import small_versions_in
 from fluffle.results import paper_tables
@@ -52,20 +49,18 @@ from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.sweeps.cell import label_of
 from fluffle.sweeps.plan import is_sweep, load_plan
 from fluffle.sweeps.standings import DONE
+from fluffle.tabular.formats import (
+    PAPER_FORMATS,
+    export_rows,
+    export_tables,
+)
+from fluffle.tabular.rows import Row, columns
 
 if TYPE_CHECKING:
     from fluffle.results.run import Run
 
 _log = logging.getLogger(__name__)
 
-#: The ending of files in each format.
-SUFFIXES = {
-    "csv": ".csv",
-    "parquet": ".parquet",
-    "json": ".json",
-    "latex": ".tex",
-    "markdown": ".md",
-}
 #: Columns from a run's summary, besides its metrics.
 _COUNTS = ("versions", "updates_counted", "dropouts", "failures", "bytes_up", "bytes_down")
 #: Columns that identify a run. Tables over several seeds have no mean of these columns.
@@ -312,22 +307,15 @@ def write_rows(
         and Markdown, only the ``deciding`` ones, the accuracy and the time.
     target, caption: for LaTeX and Markdown.
     """
-    if kind in ("latex", "markdown") or wanted:
+    if kind in PAPER_FORMATS or wanted:
         settings = settings_in(rows)
         names = paper_tables.chosen(rows, wanted, settings, deciding)
-        if kind in ("latex", "markdown"):
-            table = paper_tables.table(rows, names, settings, target)
-            form = paper_tables.latex if kind == "latex" else paper_tables.markdown
-            return written(form(table, caption), path)
+        if kind in PAPER_FORMATS:
+            table = paper_tables.table(rows, names, settings, target, caption)
+            return export_tables([table], kind, path)
         with_spreads = [column for name in names for column in (name, f"{name}_std")]
         rows = [{name: row[name] for name in with_spreads if name in row} for row in rows]
-    if kind == "parquet":
-        if path is None:
-            raise UserError("--format parquet needs a file. Add --out FILE.parquet.")
-        _write_parquet(rows, path)
-        return None
-    text = as_csv(rows) if kind == "csv" else json.dumps(list(rows), indent=1) + "\n"
-    return written(text, path)
+    return export_rows(rows, kind, path)
 
 
 def caption_of(
@@ -475,15 +463,6 @@ def _at(ledger: LedgerReader, result: Result, target: float) -> Row:
     return {"reached": True, **spent, "target_bytes": sum(sizes)}
 
 
-def written(text: str, path: Path | None) -> str | None:
-    """Write the text to a file; without a path, return it."""
-    if path is None:
-        return text
-    with trying_to(f"write {path}"):
-        path.write_text(text, encoding="utf-8")
-    return None
-
-
 def _has_version(folder: Path) -> bool:
     try:
         with opened(folder) as ledger:
@@ -499,15 +478,3 @@ def _short(name: str, names: Mapping[str, Any], taken: Collection[str]) -> str:
     key = name.rpartition(".")[2]
     alone = sum(other.rpartition(".")[2] == key for other in names) == 1
     return key if alone and key not in (*taken, *_NAMES, *_OTHERS, "name", "kind") else name
-
-
-def _write_parquet(rows: Sequence[Row], path: Path) -> None:
-    with needs("data", "Parquet needs pyarrow"):
-        import pyarrow as pa
-        from pyarrow import parquet
-    table = {name: [of_one_type(row.get(name)) for row in rows] for name in columns(rows)}
-    for name, values in table.items():  # a column has one type, but a setting may have several
-        if len({type(v) for v in values if v is not None} - {int, float}) > 1:
-            table[name] = [None if v is None else str(v) for v in values]
-    with trying_to(f"write {path}"):
-        parquet.write_table(pa.table(table), path)

@@ -17,7 +17,7 @@ from fluffle.base.errors import OneLine
 from fluffle.config.sources import Source
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
-from fluffle.results.frames import frame, warn_of_missing
+from fluffle.results.frames import warn_of_missing
 from fluffle.results.paper_tables import MEASURED_ON, NAME, TRAINED_AS
 from fluffle.results.run import Run
 from fluffle.results.run_folders import new_folder
@@ -34,6 +34,11 @@ from fluffle.sweeps.random_search import Range, drawn
 from fluffle.sweeps.runs import Runs, check_ended, measure_by_client, sites_of
 from fluffle.sweeps.standings import DONE, has_ended, reason_of, status_of
 from fluffle.sweeps.venues import Away, Here, Venue
+from fluffle.tabular.dataframe import as_dataframe
+from fluffle.tabular.formats import (
+    FORMAT_BY_SUFFIX,
+    SUFFIXES,
+)
 from fluffle.worker.tasks.registry import data_at
 
 if TYPE_CHECKING:
@@ -167,7 +172,7 @@ class Sweep:
         Raises:
             UserError: If pandas is not installed.
         """
-        return frame([_accuracy_first(row) for row in self.table_rows(target)])
+        return as_dataframe([_accuracy_first(row) for row in self.table_rows(target)])
 
     def plot(self, metric: str | None = None, by: str = "time") -> Figure:
         """Plot a metric for each setting, as the mean over the seeds with their spread.
@@ -227,9 +232,9 @@ class Sweep:
             UserError: If the suffix is none of these, or no run has ended yet.
         """
         path = Path(path)
-        kind = next((k for k, suffix in results.SUFFIXES.items() if suffix == path.suffix), None)
+        kind = FORMAT_BY_SUFFIX.get(path.suffix)
         if kind is None:
-            raise UserError(f"{path}: the name must end in {', '.join(results.SUFFIXES.values())}")
+            raise UserError(f"{path}: the name must end in {', '.join(SUFFIXES.values())}")
         runs = self.runs
         if not runs:
             raise UserError(f"{self.folder} has no results yet: no run has ended")

@@ -25,7 +25,6 @@ from fluffle.aggregator.ledger.facts.version_sizes import VersionSizes, version_
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
 from fluffle.aggregator.ledger.view import facts, opened, updates
-from fluffle.base.rows import columns
 from fluffle.monitor.decline import decline_warning
 from fluffle.results.baselines import Baselines, baselines_of
 from fluffle.results.export import CONFUSION
@@ -37,6 +36,7 @@ from fluffle.schemas.criterion import SITE_MEAN, Criterion
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import CLIENT, GLOBAL, MEASURES
 from fluffle.simulation.events import EVENTS
+from fluffle.tabular.rows import columns
 
 _log = logging.getLogger(__name__)
 

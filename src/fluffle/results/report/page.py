@@ -10,7 +10,7 @@ from pathlib import Path
 
 import matplotlib as mpl
 from jinja2 import Environment, PackageLoader, StrictUndefined
-from markupsafe import Markup, escape
+from markupsafe import Markup
 
 from fluffle.base.outputs import may_fill, trying_to
 from fluffle.monitor.site_table import site_table
@@ -32,10 +32,11 @@ from fluffle.results.report.study_figures import figures_of, save_study_figures
 from fluffle.results.report.style import RC, Empty, inline, save
 from fluffle.results.study.choice import FINDINGS, choices_among
 from fluffle.results.study.table import StudyResult
-from fluffle.results.study.texts import caption_of, columns_of
+from fluffle.results.study.texts import table_of
 from fluffle.results.variants import doubt_about_tests
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import CostTable
+from fluffle.tabular.html import as_html
 
 _log = logging.getLogger(__name__)
 
@@ -48,8 +49,6 @@ _UNFINISHED = (
 )
 #: The largest number of series in figures that need a panel for each.
 _PANELS = 4
-#: With more series than this, tables have a row for each series instead of a column.
-_COLUMNS = 5
 
 
 def write_report(
@@ -99,11 +98,8 @@ def _studies(runs: list[RunData]) -> list[StudyResult]:
 
 
 def _study_part(result: StudyResult, out: Path) -> dict[str, object]:
-    columns = columns_of(result)
     return {
-        "caption": caption_of(result),
-        "heads": [column.title for column in columns],
-        "rows": [*zip(*(column.texts for column in columns), strict=True)],
+        "table": table_of(result),
         "figures": [(n, Markup(inline(svg, n))) for n, svg in save_study_figures(result, out)],
     }
 
@@ -154,10 +150,6 @@ def _draw(runs: list[RunData], out: Path) -> tuple[list[Section], list[str]]:
     return sections, left_out
 
 
-def _with_ratio(text: str, ratio: str) -> Markup:
-    return escape(text) + (Markup(" <small>{}</small>").format(ratio) if ratio else "")
-
-
 def _caption(picture: Picture, series: list[Series]) -> str:
     """Returns the text below a figure, including which runs it shows."""
     said = picture.caption
@@ -179,7 +171,7 @@ def _caption(picture: Picture, series: list[Series]) -> str:
 
 def _title(runs: list[RunData]) -> str:
     labels = [one.label for one in series_of(runs)]
-    return ", ".join(labels) if len(labels) <= _COLUMNS else f"{len(runs)} runs"
+    return ", ".join(labels) if len(labels) <= tables.MAX_SERIES_COLUMNS else f"{len(runs)} runs"
 
 
 def _render(
@@ -202,9 +194,6 @@ def _render(
         why = "no target accuracy is set (experiment.target_accuracy or --target)"
         left_out = [f"Updates, time, bytes and cost to a target accuracy: {why}.", *left_out]
     labels = [one.label for one in series_of(runs)]
-    metric, compared = tables.comparison(runs)
-    spent = tables.to_target(runs)
-    many = len(labels) > _COLUMNS
     warnings = [(run.label, run.warning) for run in runs if run.warning]
     warnings += [(run.label, str(run.sizes.small)) for run in runs if run.sizes and run.sizes.small]
     if doubt := doubt_about_tests({run.folder: run.experiment for run in runs}):
@@ -214,20 +203,18 @@ def _render(
     # A sweep would repeat its sites for every run, below their one table.
     by_site = [] if studies and len(runs) > 1 else runs
     return environment.get_template("page.html.j2").render(
+        as_html=as_html,
         title=_title(runs),
         interactive=INTERACTIVE if interactive else "",
         warnings=warnings,
         studies=studies,
-        sites=[(run, rows) for run in by_site if (rows := site_table(run.sites))],
+        sites=[(run, table) for run in by_site if (table := site_table(run.sites))],
         labels=labels,
-        many=many,
-        settings=tables.settings(runs),
-        metric=metric,
-        compared=compared,
-        facts=tables.facts(runs),
+        settings=tables.series_table(labels, tables.settings(runs)),
+        compared=tables.comparison(runs),
+        facts=tables.series_table(labels, tables.facts(runs)),
         target_text=None if target is None else f"{target * 100:.4g} %",
-        to_target=bool(spent),
-        target_cells={name: [_with_ratio(*cell) for cell in cells] for name, cells in spent},
+        to_target=tables.series_table(labels, tables.to_target(runs)),
         sections=sections,
         left_out=left_out,
     )

@@ -1,4 +1,4 @@
-"""The tables of a report as text, with a column for each series of runs.
+"""What the tables of a report contain for each series of runs.
 
 For several seeds, a cell contains the mean and the standard deviation of the sample.
 """
@@ -6,7 +6,7 @@ For several seeds, a cell contains the mean and the standard deviation of the sa
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -24,12 +24,26 @@ from fluffle.results.report.series import Series, are_groups, differing, repeats
 from fluffle.results.report.style import digits
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.spread import GLOBAL, OF_GLOBAL, OF_OWN
+from fluffle.tabular.table import PrintedCell, PrintedColumn, PrintedTable
 
-#: A name, then a cell for each series: its text, and its ratio to the first series.
-Row = tuple[str, list[tuple[str, str]]]
+#: With more series than this, tables have a row for each series instead of a column.
+MAX_SERIES_COLUMNS = 5
+
 Value = Callable[[RunData], float | None]
 #: Formats a mean and a standard deviation, which is None for a single value.
 Form = Callable[[float, float | None], str]
+
+
+def series_table(
+    labels: Sequence[str], rows: Mapping[str, Sequence[PrintedCell | str]]
+) -> PrintedTable | None:
+    """Returns a table of rows that have a cell for each series; None if there are no rows."""
+    if not rows:
+        return None
+    if len(labels) > MAX_SERIES_COLUMNS:
+        columns = [PrintedColumn(name, cells) for name, cells in rows.items()]
+        return PrintedTable([PrintedColumn("", labels), *columns])
+    return PrintedTable.from_rows(["", *labels], ([name, *cells] for name, cells in rows.items()))
 
 
 def facts(runs: list[RunData]) -> dict[str, list[str]]:
@@ -85,14 +99,16 @@ def settings(runs: list[RunData]) -> dict[str, list[str]]:
     return rows
 
 
-def to_target(runs: list[RunData]) -> list[Row]:
-    """Returns rows with the costs of each series until the target. No target: no rows."""
+def to_target(runs: list[RunData]) -> dict[str, list[PrintedCell]]:
+    """Returns rows with the costs of each series until the target, and their ratios to those of
+    the first series. Without a target, there are no rows.
+    """
     target = target_of(runs)
     if target is None:
-        return []
+        return {}
     series = series_of(runs)
-    there = [[_at_target(run, target) for run in one.runs] for one in series]
-    has_cost = any(s is not None and s.cost is not None for group in there for s in group)
+    costs = [[_at_target(run, target) for run in one.runs] for one in series]
+    has_cost = any(s is not None and s.cost is not None for group in costs for s in group)
     currency = common_currency(runs)
     measures: list[tuple[str, Callable[[Costs], float | None], Form]] = [
         ("updates", lambda s: s.updates, _counts),
@@ -102,17 +118,17 @@ def to_target(runs: list[RunData]) -> list[Row]:
     ]
     if has_cost:
         measures.append(("cost", lambda s: s.cost, _digits))
-    rows: list[Row] = []
+    rows = {}
     for name, value, form in measures:
         # Times of different clocks, and prices in different currencies, cannot be compared.
         alike = len({run.virtual for run in runs}) == 1 or name in ("updates", "sent")
         alike = alike and (name != "cost" or currency is not None)
         first = None
         cells = []
-        for index, (one, group) in enumerate(zip(series, there, strict=True)):
+        for index, (one, group) in enumerate(zip(series, costs, strict=True)):
             got = [s for s in group if s is not None]
             if not got:
-                cells.append((_never(one), ""))
+                cells.append(PrintedCell(_never(one)))
                 continue
             found = [v for s in got if (v := value(s)) is not None]
             text = _spread(found, form)
@@ -120,32 +136,32 @@ def to_target(runs: list[RunData]) -> list[Row]:
                 text = f"{text} {table.currency}"
             if len(got) < len(group):
                 text = f"{text} (reached by {len(got)} of {len(group)} runs)"
-            mine = float(np.mean(found)) if found else None
+            mean = float(np.mean(found)) if found else None
             is_like_first = _are_alike(series[0], one)
             ratio = (
-                f"{digits(mine / first, 2)} ×"
-                if first and mine is not None and is_like_first
+                f"{digits(mean / first, 2)} ×"
+                if first and mean is not None and is_like_first
                 else ""
             )
             if index == 0 and alike:
-                first = mine
-            cells.append((text, ratio))
-        rows.append((name, cells))
+                first = mean
+            cells.append(PrintedCell(text, remark=ratio))
+        rows[name] = cells
     return rows
 
 
-def comparison(runs: list[RunData]) -> tuple[str, list[tuple[str, str, str, str]]]:
+def comparison(runs: list[RunData]) -> PrintedTable | None:
     """Compare each series with the first one, over the seeds that both have.
 
-    Returns the metric, and one row for each later series: its label, its difference from the first
-    series with a 95 % confidence interval, p, and the number of common seeds. There are no rows if
-    no series has two seeds, or if SciPy is not installed.
+    Returns one row for each later series: its label, its difference from the first series with a
+    95 % confidence interval, p, and the number of common seeds. Returns None if no series has two
+    seeds, or if SciPy is not installed.
     """
     series = series_of(runs)
     metric = main_metric(runs)
     # Folds share most of their training examples, so a t-test over them would claim too much.
     if not are_groups(series) or len(series) < 2 or repeats_of(series) != "seeds":
-        return metric, []
+        return None
     by, unit = (100, " points") if metric == "accuracy" else (1, "")
     rows = []
     for other, label in zip(series[1:], marked_labels(series)[1:], strict=True):
@@ -155,16 +171,17 @@ def comparison(runs: list[RunData]) -> tuple[str, list[tuple[str, str, str, str]
         try:
             found = paired(series[0], other, metric)
         except ModuleNotFoundError:
-            return metric, []
+            return None
         if found is None:
             rows.append((label, "–", "–", "fewer than two common seeds"))
             continue
         value, half, p, seeds = found
         value = value * by
         half = half * by
-        sure = f"{value:+.3g}{unit} [{value - half:+.3g}, {value + half:+.3g}]"
-        rows.append((label, sure, "below 0.001" if p < 0.001 else f"{p:.2g}", str(seeds)))
-    return metric, rows
+        difference = f"{value:+.3g}{unit} [{value - half:+.3g}, {value + half:+.3g}]"
+        rows.append((label, difference, "below 0.001" if p < 0.001 else f"{p:.2g}", str(seeds)))
+    heads = ["", f"difference in {metric} at the end [95 %]", "p", "seeds"]
+    return PrintedTable.from_rows(heads, rows)
 
 
 def _are_alike(first: Series, other: Series) -> bool:

@@ -1,12 +1,12 @@
-"""A study's table as columns for people and as rows for programs, and its caption."""
+"""What a study's table contains for people and for programs, and its caption."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from fluffle.base.rows import Row
-from fluffle.results.paper_tables import PrintedColumn, of_text
 from fluffle.results.study.table import Line, StudyResult
+from fluffle.tabular.rows import Row
+from fluffle.tabular.table import PrintedColumn, PrintedTable
 
 
 def metric_name(metric: str) -> str:
@@ -29,7 +29,7 @@ def value_text(line: Line, metric: str) -> str:
     return f"{value:{form}} ({interval[0]:{form}} to {interval[1]:{form}})"
 
 
-def columns_of(result: StudyResult) -> list[PrintedColumn]:
+def table_of(result: StudyResult) -> PrintedTable:
     """Returns the table for people."""
     lines = result.lines
     counts = {"patients": [line.patients for line in lines]} if result.has_groups else {}
@@ -37,16 +37,19 @@ def columns_of(result: StudyResult) -> list[PrintedColumn]:
         counts["examples"] = [line.examples for line in lines]
     counts["outcomes"] = [line.outcomes for line in lines]
     head = f"{metric_name(result.metric)} (95 % interval)"
-    return [
-        of_text("site", [line.name for line in lines], False),
-        of_text("trained", [line.trained for line in lines], False),
+    columns = [
+        PrintedColumn("site", [line.name for line in lines]),
+        PrintedColumn("trained", [line.trained for line in lines]),
         *(
-            of_text(name, ["–" if one is None else f"{one:,}" for one in values], True)
+            PrintedColumn(
+                name, ["–" if one is None else f"{one:,}" for one in values], is_number=True
+            )
             for name, values in counts.items()
             if any(one is not None for one in values)
         ),
-        of_text(head, [value_text(line, result.metric) for line in lines], False),
+        PrintedColumn(head, [value_text(line, result.metric) for line in lines]),
     ]
+    return PrintedTable(columns, caption_of(result), label=f"sites{result.choice.suffix}")
 
 
 def rows_of(result: StudyResult) -> Iterator[Row]:

@@ -20,6 +20,7 @@ from fluffle.sites.decisions import BEFORE_RELEASE, OFFER, Inputs, SiteStudy, fi
 from fluffle.sites.folder import SiteFolder
 from fluffle.sites.page.results import RunResults
 from fluffle.sites.review import column_cells, visible
+from fluffle.tabular.json import as_json_object
 from fluffle.worker.site.failures import Failures
 
 #: How the headings begin that the page shows at once. It folds the others away.
@@ -160,8 +161,8 @@ def _shown(study: SiteStudy) -> dict[str, Any]:
         "evaluations": kept.default_evaluations,
         "report": asdict(study.report()),
         "is_intact": not study.outflow.damage,
-        "results": results.each(),
-        "summaries": [*results.summaries()],
+        "results": [*map(as_json_object, results.by_run())],
+        "summaries": [*map(as_json_object, results.summaries())],
         "errors": [one._asdict() for one in study.errors()],
         "before_release": BEFORE_RELEASE,
     }

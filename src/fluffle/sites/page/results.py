@@ -5,24 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any
 
 from fluffle.schemas.tables.data import VALIDATORS
 from fluffle.schemas.variation import single_terms, term_or_default
 from fluffle.sites.decisions import SiteStudy
 from fluffle.sites.review import visible
 from fluffle.sites.scope import words_for
+from fluffle.tabular.table import PrintedTable
 from fluffle.worker.site.comparison import Comparison
 from fluffle.worker.site.contribution import shown
 from fluffle.worker.site.kept_model import MODELS, stored_report
-
-
-class Result(TypedDict):
-    """A table whose first row has the heads."""
-
-    title: str
-    rows: Sequence[Sequence[str]]
-    notes: list[str]
 
 
 class RunResults:
@@ -39,11 +32,11 @@ class RunResults:
             with suppress(OSError, ValueError):
                 self._stored[run_id] = stored_report(self._models / run_id)
 
-    def each(self) -> list[Result]:
+    def by_run(self) -> list[PrintedTable]:
         """Returns the result of each run whose model the site has stored, the newest first."""
         return [_result(self._models / run, *one) for run, one in reversed(self._stored.items())]
 
-    def summaries(self) -> Iterator[Result]:
+    def summaries(self) -> Iterator[PrintedTable]:
         """Yields a table of the assessments, and one of the runs if there are several."""
         if assessed := [
             {"run_id": one.run_id, "version": one.version, "metrics": one.findings.metrics}
@@ -51,7 +44,7 @@ class RunResults:
             for one in self._logged.assessments
         ]:
             title = "The models that the organiser has chosen, measured at this site"
-            yield Result(title=title, rows=self._rows(assessed), notes=["These numbers have left."])
+            yield self._table(assessed, title, ["These numbers have left."])
         if len(reports := [report for report, _ in self._stored.values()]) > 1:
             title = f"The last versions of {len(reports)} runs, on this site's held-out examples"
             notes = [
@@ -59,11 +52,14 @@ class RunResults:
                 for one in reports
                 if one.get("overlap")
             ]
-            yield Result(title=title, rows=self._rows(reports), notes=notes)
+            yield self._table(reports, title, notes)
 
-    def _rows(self, reports: Sequence[Mapping[str, Any]]) -> list[list[str]]:
+    def _table(
+        self, reports: Sequence[Mapping[str, Any]], title: str, notes: Sequence[str]
+    ) -> PrintedTable:
         names = [*dict.fromkeys(name for one in reports for name in one["metrics"])]
-        rows = [["run", *map(words_for, self._keys), "version", "examples", *names]]
+        heads = ["run", *map(words_for, self._keys), "version", "examples", *names]
+        rows = []
         for one in reports:
             terms = single_terms(self._logged.runs.get(one["run_id"], {}))
             varied = [term_or_default(terms, key) or "–" for key in self._keys]
@@ -72,19 +68,20 @@ class RunResults:
             metrics = [
                 "–" if value is None else shown(name, value) for name, value in values.items()
             ]
-            rows.append([one["run_id"], *varied, *counts, *metrics])
-        return [[*map(visible, row)] for row in rows]
+            rows.append(map(visible, [one["run_id"], *varied, *counts, *metrics]))
+        return PrintedTable.from_rows(map(visible, heads), rows, title, notes)
 
 
-def _result(folder: Path, report: Mapping[str, Any], comparison: Comparison | None) -> Result:
+def _result(folder: Path, report: Mapping[str, Any], comparison: Comparison | None) -> PrintedTable:
     notes = [f"The model is {folder / report['file']}."]
     if overlap := report.get("overlap"):
         notes.append(f"These results do not count: {overlap}.")
     if comparison is not None:
-        rows = comparison.rows()
+        heads, *rows = comparison.rows()
     else:
         metrics = {name: value for name, value in report["metrics"].items() if value is not None}
-        rows = [("", "federated"), *((name, shown(name, value)) for name, value in metrics.items())]
+        heads = ("", "federated")
+        rows = [(name, shown(name, value)) for name, value in metrics.items()]
         notes.append("With [alone] in its policy, the site also trains alone, and compares both.")
     title = f"Run {report['run_id']}, version {report['version']}, on this site's held-out examples"
-    return {"title": title, "rows": rows, "notes": notes}
+    return PrintedTable.from_rows(heads, rows, title, notes)

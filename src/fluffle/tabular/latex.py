@@ -1,9 +1,14 @@
-"""Escapes users' text for LaTeX and Markdown, so that it is printed as it was written."""
+"""Renders a table in LaTeX, so that users' text is printed as it was written."""
 
 from __future__ import annotations
 
+import logging
 import re
 import unicodedata
+
+from fluffle.tabular.table import PrintedCell, PrintedTable, capitalise
+
+_log = logging.getLogger(__name__)
 
 _GREEK = dict(
     zip(
@@ -57,11 +62,55 @@ _LATEX = {
 _IN_UTF8 = "–—…‘’“”·×÷°§†‡•€£¥©®™←→↑↓½¼¾‰¡¿\N{NO-BREAK SPACE}"
 #: Latin letters that LaTeX's default font encoding lacks.
 _NOT_IN_OT1 = "ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲųſ"
-#: Backslashes before these characters are printed by some dialects of Markdown.
-_ENTITIES = str.maketrans({"<": "&lt;", ">": "&gt;", "~": "&#126;", "$": "&#36;", "\n": " "})
 
 
-def in_latex(text: str) -> str:
+def as_latex(table: PrintedTable) -> str:
+    """Returns the table in LaTeX (booktabs). With a caption, LaTeX chooses the table's place."""
+    heads = [[_escape(capitalise(column.head)) for column in table.columns]]
+    if any(column.unit for column in table.columns):
+        heads.append([_escape(column.unit) for column in table.columns])
+    alignments = "".join("r" if column.is_number else "l" for column in table.columns)
+    lines = [
+        rf"\begin{{tabular}}{{@{{}}{alignments}@{{}}}}",
+        r"\toprule",
+        *(rf"{' & '.join(head)} \\" for head in heads),
+        r"\midrule",
+        *(rf"{' & '.join(map(_cell, row))} \\" for row in table.rows),
+        r"\bottomrule",
+        r"\end{tabular}",
+    ]
+    if table.caption:
+        lines = [
+            r"\begin{table}",
+            r"\centering",
+            r"\small",
+            r"\setlength{\tabcolsep}{3pt}",
+            rf"\caption{{{_escape(table.caption)}}}",
+            rf"\label{{tab:{table.label}}}",
+            r"\medskip",
+            *lines,
+            r"\end{table}",
+        ]
+    text = "\n".join(lines) + "\n"
+    if unknown := _unknown_characters(text):
+        _log.warning(
+            "pdfLaTeX cannot print %s with its default fonts. Compile the table with XeLaTeX or "
+            "LuaLaTeX, and a font that has these characters.",
+            unknown if len(unknown) <= 20 else f"{unknown[:19]}…",
+        )
+    return text
+
+
+def _cell(cell: PrintedCell) -> str:
+    value = cell.value
+    spread = cell.spread
+    if not re.fullmatch(r"-?\d[\d,.]*", value):
+        return "--" if value == "–" else _escape(value)
+    text = value.replace(",", "{,}") + (rf" \pm {spread.replace(',', '{,}')}" if spread else "")
+    return rf"$\mathbf{{{text}}}$" if cell.is_best else f"${text}$"
+
+
+def _escape(text: str) -> str:
     """Returns the text for a cell or the caption of a table in LaTeX."""
     escaped = "".join(_LATEX.get(character, character) for character in _composed(text))
     escaped = re.sub(r"([-',])(?=\1)", r"\1{}", escaped)  # LaTeX would join two such characters
@@ -69,17 +118,9 @@ def in_latex(text: str) -> str:
     return re.sub(r"^(\s*)([\[*])", r"\1{\2}", escaped)
 
 
-def unknown_to_latex(text: str) -> str:
+def _unknown_characters(text: str) -> str:
     """Returns the characters of an escaped text for which pdfLaTeX has no font."""
     return "".join(dict.fromkeys(character for character in text if not _is_known(character)))
-
-
-def in_markdown(text: str) -> str:
-    """Returns the text for a cell or the caption of a table in Markdown."""
-    # An underscore between two letters or digits starts no emphasis.
-    escaped = re.sub(r"[\\`*\[\]|]|^#|(?<![^\W_])_|_(?![^\W_])", r"\\\g<0>", text)
-    escaped = re.sub(r"&(?=#?\w+;)", "&amp;", escaped)
-    return escaped.translate(_ENTITIES)
 
 
 def _composed(text: str) -> str:

@@ -1,0 +1,23 @@
+"""Writes rows as Parquet with pyarrow, which is an optional library."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from fluffle.base.errors import needs
+from fluffle.base.outputs import trying_to
+from fluffle.tabular.rows import Row, columns, of_one_type
+
+
+def write_parquet(rows: Sequence[Row], path: Path) -> None:
+    """Write the rows to a file. Raises: UserError if pyarrow is not installed."""
+    with needs("data", "Parquet needs pyarrow"):
+        import pyarrow as pa
+        from pyarrow import parquet
+    table = {name: [of_one_type(row.get(name)) for row in rows] for name in columns(rows)}
+    for name, values in table.items():  # a column has one type, but a setting may have several
+        if len({type(v) for v in values if v is not None} - {int, float}) > 1:
+            table[name] = [None if v is None else str(v) for v in values]
+    with trying_to(f"write {path}"):
+        parquet.write_table(pa.table(table), path)
