@@ -17,8 +17,14 @@ def as_markdown(table: PrintedTable) -> str:
         ["---:" if column.is_number else "---" for column in table.columns],
         *([_cell(cell) for cell in row] for row in table.rows),
     ]
-    caption = f"{_escape(table.caption)}\n\n" if table.caption else ""
+    caption = f"{_paragraph(table.caption)}\n\n" if table.caption else ""
     return caption + "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def _paragraph(text: str) -> str:
+    """Returns the text escaped, so that it also starts no list and is no horizontal rule."""
+    escaped = re.sub(r"^([-+](\s|$)|-[- ]{2,}$)", r"\\\1", _escape(text))
+    return re.sub(r"^(\d+)([.)](\s|$))", r"\1\\\2", escaped)
 
 
 def _cell(cell: PrintedCell) -> str:
