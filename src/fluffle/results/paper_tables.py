@@ -145,8 +145,10 @@ def _column(rows: Sequence[Row], name: str, target: float | None) -> PrintedColu
         places = min(most, _decimals([], [spread / divisor])) if spread else most
         if value and any(spreads) and not spread:  # a constant gets at most four digits
             places = min(most, max(0, 3 - math.floor(math.log10(abs(value / divisor)))))
-        texts = ["" if v is None else _number(v / divisor, places) for v in (value, spread)]
-        cells.append(PrintedCell("–") if value is None else PrintedCell(*texts))
+        mean, deviation = (
+            "" if v is None else _number(v / divisor, places) for v in (value, spread)
+        )
+        cells.append(PrintedCell("–") if value is None else PrintedCell(mean, deviation))
     unit = f"({unit})" if unit else ""
     if name.startswith("target_") and target is not None:
         unit = f"to {target * 100:.4g} % {unit}".strip()
