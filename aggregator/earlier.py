@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 from fluffle.aggregator.observers.presence import Presence
 from fluffle.schemas import ClientUpdate, Event, Message
-from fluffle.schemas.headers import CHECKS_TASK
-from fluffle.schemas.progress import Progress
-from fluffle.schemas.stillness import Stillness
+from fluffle.schemas.wire.headers import CHECKS_TASK
+from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.transfer_progress import Progress
 
 _log = logging.getLogger(__name__)
 

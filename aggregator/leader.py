@@ -21,7 +21,8 @@ from dataclasses import replace
 from itertools import chain
 from typing import Literal
 
-from fluffle.aggregator.best_version import publish_best
+from fluffle.aggregator.best_version_sender import publish_best
+from fluffle.aggregator.client_state_service import StateService
 from fluffle.aggregator.coordinator.admission import check_initial
 from fluffle.aggregator.coordinator.coordinator import Coordinator
 from fluffle.aggregator.coordinator.effects import (
@@ -43,26 +44,25 @@ from fluffle.aggregator.coordinator.effects import (
     SaveBuffer,
     Unmask,
 )
-from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
+from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.disk_space import space_for_updates
 from fluffle.aggregator.earlier import join_by_update, stillness_of_transfer, warn_if_unchecked
-from fluffle.aggregator.intake import Intake, Unusable
-from fluffle.aggregator.ledger.facts.sums import Traffic
-from fluffle.aggregator.ledger.facts.verdicts import newest_verdicts
-from fluffle.aggregator.ledger.record import MAX_DEVICE_NAME, record_device
+from fluffle.aggregator.ledger.experiment_record import MAX_DEVICE_NAME, record_device
+from fluffle.aggregator.ledger.facts.site_verdicts import newest_verdicts
+from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.writer import Ledger
+from fluffle.aggregator.message_intake import Intake, Unusable
 from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.observers.presence import Presence
-from fluffle.aggregator.observers.progress import Progress
-from fluffle.aggregator.observers.status import StatusObserver
+from fluffle.aggregator.observers.progress_log import Progress
 from fluffle.aggregator.observers.traces import TurnTraces
 from fluffle.aggregator.run_context import RunContext
-from fluffle.aggregator.senders import Senders
-from fluffle.aggregator.state_service import StateService
+from fluffle.aggregator.sender_permissions import Senders
 from fluffle.aggregator.task_headers import task_headers
+from fluffle.base.checkpoint_fields import saved
 from fluffle.base.errors import UserError, printable
-from fluffle.base.saved import saved
 from fluffle.broker import AggregatorPort, Delivery, Envelope
 from fluffle.broker.transport import WHOLE
 from fluffle.schemas import (
@@ -77,11 +77,14 @@ from fluffle.schemas import (
     UnmaskRequest,
     transforms,
 )
-from fluffle.schemas import progress as transfer
 from fluffle.schemas.codec import MAX_TENSORS, one_line
 from fluffle.schemas.decoded_headers import lost_version_in
 from fluffle.schemas.earlier import began_earlier
-from fluffle.schemas.headers import (
+from fluffle.schemas.messages import FromWorker, StateRequest
+from fluffle.schemas.metrics.site_metrics import is_mean, yardstick_of
+from fluffle.schemas.tensors import spec
+from fluffle.schemas.wire import transfer_progress as transfer
+from fluffle.schemas.wire.headers import (
     BEST_FOLLOWS,
     MAX_STALENESS,
     NO_EVALUATIONS,
@@ -90,11 +93,8 @@ from fluffle.schemas.headers import (
     TAKES_SITE_METRICS,
     TRAINED_ON,
 )
-from fluffle.schemas.messages import FromWorker, StateRequest
-from fluffle.schemas.site_metrics import is_mean, yardstick_of
-from fluffle.schemas.stillness import Stillness
-from fluffle.schemas.tensors import spec
-from fluffle.schemas.verdicts import answered_header, loss_text, verdict_headers
+from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.verdict_headers import answered_header, loss_text, verdict_headers
 
 _log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from fluffle.broker.tracing import OFF, Tracing
 from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Experiment, Tensors
-from fluffle.schemas.provenance import DataDescription, Trial
+from fluffle.schemas.metadata.provenance import DataDescription, Trial
 
 
 @dataclass(frozen=True)

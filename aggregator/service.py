@@ -8,18 +8,18 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
+from fluffle.aggregator.coordinator.client_selector import Arrival, Selector
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.coordinator.selection import Arrival, Selector
 from fluffle.aggregator.disk_space import Disk, free_bytes, other_models
 from fluffle.aggregator.leader import Leader
-from fluffle.aggregator.ledger.damage import blamed
+from fluffle.aggregator.ledger.corruption_checks import blamed
 from fluffle.aggregator.ledger.disk import writing
-from fluffle.aggregator.ledger.facts.privacy import INITIAL_CAVEAT, noise_of, require_accounting
-from fluffle.aggregator.ledger.facts.sums import Traffic
-from fluffle.aggregator.ledger.older import most_older
+from fluffle.aggregator.ledger.experiment_record import write_record
+from fluffle.aggregator.ledger.facts.epsilon import INITIAL_CAVEAT, noise_of, require_accounting
+from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.aggregator.ledger.provenance import stages_of, write_provenance
-from fluffle.aggregator.ledger.record import write_record
 from fluffle.aggregator.ledger.rollback import first_weights
+from fluffle.aggregator.ledger.rollback_versions import most_older
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.observers.base import Observer

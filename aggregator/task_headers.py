@@ -6,10 +6,10 @@ import logging
 from dataclasses import replace
 from pathlib import Path
 
-from fluffle.plugins.task_code import file_name, is_in_file, plain_task_sha256, task_sha256
+from fluffle.plugins.task_hash import file_name, is_in_file, plain_task_sha256, task_sha256
 from fluffle.schemas import Experiment
-from fluffle.schemas.run_task import RunTask
-from fluffle.schemas.studies import privacy_promises
+from fluffle.schemas.study.proposals import privacy_promises
+from fluffle.schemas.wire.task_headers import RunTask
 
 _log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 
 FLUFFLE = (sys.executable, "-m", "fluffle")
 

@@ -24,8 +24,8 @@ from fluffle.broker.topology import DELIVERY_LIMIT, EVENTS_MAX_LENGTH, EVENTS_TT
 from fluffle.broker.transport import ASK_AGAIN_S, Delivery, Envelope
 from fluffle.schemas import GlobalModel
 from fluffle.schemas.codec import MAX_BODY_BYTES
-from fluffle.schemas.model_differences import DownloadSizes
-from fluffle.schemas.rounded_model import is_rounded, saved_bytes
+from fluffle.schemas.weights.model_differences import DownloadSizes
+from fluffle.schemas.weights.rounded_model import is_rounded, saved_bytes
 
 T = TypeVar("T")
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
+from fluffle.base.command_lines import to_install
 from fluffle.base.errors import UserError, printable
-from fluffle.base.invocation import to_install
 from fluffle.broker.tracing import OFF, Tracing
 
 _ENDPOINTS = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
@@ -60,7 +60,7 @@ def traced(
         return
     check(environment)
     try:
-        from fluffle.broker.spans import recording
+        from fluffle.broker.opentelemetry_spans import recording
     except ImportError as error:
         raise UserError(
             f"OTEL_EXPORTER_OTLP_ENDPOINT is set, but OpenTelemetry is not installed ({error}): "

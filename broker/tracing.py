@@ -1,7 +1,7 @@
 """Tracing of turns across processes (W3C Trace Context). Tracing is off by default.
 
 ``Span`` and ``Tracing`` in this module do nothing, and OpenTelemetry is not imported. To record
-spans, Fluffle uses subclasses of these two classes (``fluffle.broker.spans``).
+spans, Fluffle uses subclasses of these two classes (``fluffle.broker.opentelemetry_spans``).
 
 With tracing, a message names its span in two headers::
 

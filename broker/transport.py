@@ -23,9 +23,9 @@ from typing import Protocol
 
 from fluffle.schemas import DecodeError, GlobalModel, Message, decode, encode, encoded_size
 from fluffle.schemas.codec import MAX_BODY_BYTES, Buffer, encoded
-from fluffle.schemas.letters import Letter
 from fluffle.schemas.messages import ModelNotice, order
-from fluffle.schemas.progress import Progress
+from fluffle.schemas.study.letters import Letter
+from fluffle.schemas.wire.transfer_progress import Progress
 
 #: The header of a notice with the size of its whole message (``fluffle.broker.parts``).
 PARTS_SIZE = "parts_size"
@@ -370,7 +370,7 @@ class WorkerPort(Protocol):
 
 
 class Letterbox(Protocol):
-    """A site's access to letters (``fluffle.schemas.letters``). Both methods return at once."""
+    """A site's access to letters (``fluffle.schemas.study.letters``). Both methods return at once."""
 
     def receive(self) -> Envelope | None:
         """Returns the organiser's next letter; None if none waits. After a reconnect, all letters

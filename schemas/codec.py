@@ -29,17 +29,17 @@ import numpy as np
 from pydantic import ValidationError
 
 from fluffle.base.sizes import MIB
-from fluffle.schemas import formats
+from fluffle.schemas import format_versions
 from fluffle.schemas.errors import DecodeError, NewerSchema
-from fluffle.schemas.facts import OPTIONAL
-from fluffle.schemas.headers import EVALUATION_FIELDS
 from fluffle.schemas.messages import TYPES, Message
 from fluffle.schemas.plan import Plan
 from fluffle.schemas.tables.columns import as_text
 from fluffle.schemas.tensors import DTYPES, NAME, Array, Tensors, dtype_name, raw
+from fluffle.schemas.wire.headers import EVALUATION_FIELDS
+from fluffle.schemas.wire.update_facts import OPTIONAL
 
 #: The schema version of the messages that this release sends.
-SCHEMA_VERSION = formats.MESSAGES
+SCHEMA_VERSION = format_versions.MESSAGES
 
 #: RabbitMQ's own limit for one message.
 MAX_MESSAGE_BYTES = 512 * MIB

@@ -1,4 +1,4 @@
-"""Headers as typed values. ``headers`` and ``verdicts`` say what each one means.
+"""Headers as typed values. ``headers`` and ``verdict_headers`` say what each one means.
 
 A number is None if its header is missing or holds no number.
 """
@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self
 
-import fluffle.schemas.headers as names
+import fluffle.schemas.wire.headers as names
 from fluffle.schemas.messages import ModelOrder, order
-from fluffle.schemas.verdicts import ANSWERED, verdicts_in
+from fluffle.schemas.wire.verdict_headers import ANSWERED, verdicts_in
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from fluffle.schemas.settings import (
     Settings,
     TransferTable,
 )
-from fluffle.schemas.table import (
+from fluffle.schemas.table_base import (
     STORED,
     NoEffect,
     Table,
@@ -35,7 +35,7 @@ from fluffle.schemas.table import (
 from fluffle.schemas.tables.aggregation import (
     with_defaults,
 )
-from fluffle.schemas.tables.data import VALIDATION
+from fluffle.schemas.tables.task_and_partition import VALIDATION
 
 # Pickles of earlier releases name the tables by this module.
 __all__ = [

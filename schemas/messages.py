@@ -13,10 +13,13 @@ from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self
 import numpy as np
 from pydantic import Field, FiniteFloat, SkipValidation, ValidationError
 
-from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.errors import DecodeError
-from fluffle.schemas.facts import Origin, UpdateFacts, from_json, to_json
-from fluffle.schemas.fields import (
+from fluffle.schemas.plan import Plan
+from fluffle.schemas.secure_masks import SEAL_BYTES, SIGNED_SEAL_BYTES, Member, set_digest
+from fluffle.schemas.submodel import MAX_CHARACTERS, Submodel, unpacked
+from fluffle.schemas.tensors import Tensors
+from fluffle.schemas.wire.auc_bins import AucBins
+from fluffle.schemas.wire.field_types import (
     MAX_METRICS,
     Count,
     ExampleCount,
@@ -27,12 +30,9 @@ from fluffle.schemas.fields import (
     Strict,
     Text,
 )
-from fluffle.schemas.headers import EVALUATION_FIELDS, FACTS
-from fluffle.schemas.masking import SEAL_BYTES, SIGNED_SEAL_BYTES, Member, set_digest
-from fluffle.schemas.plan import Plan
-from fluffle.schemas.run_task import RunTask
-from fluffle.schemas.submodel import MAX_CHARACTERS, Submodel, unpacked
-from fluffle.schemas.tensors import Tensors
+from fluffle.schemas.wire.headers import EVALUATION_FIELDS, FACTS
+from fluffle.schemas.wire.task_headers import RunTask
+from fluffle.schemas.wire.update_facts import Origin, UpdateFacts, from_json, to_json
 
 #: The name of a client's state after a training. The name is empty before the client's first
 #: training.
@@ -336,7 +336,7 @@ class Event(Message):
 
 
 class StateRequest(Message):
-    """Asks the leader for a pooled client's state (``schemas.client_states``)."""
+    """Asks the leader for a pooled client's state (``schemas.weights.client_states``)."""
 
     type: ClassVar[str] = "state-request"
 

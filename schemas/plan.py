@@ -8,14 +8,14 @@ from typing import Annotated, Literal
 from pydantic import Field, PrivateAttr
 
 from fluffle.schemas.experiment import EvaluationTable, Experiment
-from fluffle.schemas.run_task import RunTask
-from fluffle.schemas.table import PlanTable, Range
+from fluffle.schemas.table_base import PlanTable, Range
 from fluffle.schemas.tables.algorithms import Asks, asked_of_clients, state_of
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.schemas.tables.secure import SecurePlan, run_scale
-from fluffle.schemas.tables.steps import Bits, Noise, Steps, remembers
+from fluffle.schemas.tables.secure_aggregation import SecurePlan, run_scale
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.schemas.tables.training import TrainingTable, WeightsTable
+from fluffle.schemas.tables.update_steps import Bits, Noise, Steps, remembers
+from fluffle.schemas.wire.task_headers import RunTask
 
 
 class Plan(PlanTable):
@@ -40,7 +40,7 @@ class Plan(PlanTable):
     asks: Asks | None = None
     #: Steps that clients apply to an update before they send it.
     update: Steps | None = None
-    #: ``transfer.bits``: see ``schemas.rounded_model``.
+    #: ``transfer.bits``: see ``schemas.weights.rounded_model``.
     bits: Bits | None = None
     #: Which weights are sent.
     weights: WeightsTable | None = None
@@ -52,7 +52,7 @@ class Plan(PlanTable):
     #: Whether the strategy sends extras, or gives turns their own weights or work. Workers of 0.2.0
     #: would ignore some of these, and this key makes them refuse the plan.
     extras: Literal[True] | None = None
-    #: After a run: the sites that are asked to measure this model (``schemas.assessment``),
+    #: After a run: the sites that are asked to measure this model (``schemas.study.assessment``),
     #: separated by spaces.
     assessed_by: Annotated[str, Field(max_length=33_000)] | None = None
 

@@ -12,8 +12,8 @@ from pydantic import (
     FiniteFloat,
 )
 
-from fluffle.schemas.criterion import Criterion
-from fluffle.schemas.table import (
+from fluffle.schemas.metrics.criterion import Criterion
+from fluffle.schemas.table_base import (
     Fraction,
     MayChange,
     NonNegative,
@@ -28,13 +28,13 @@ from fluffle.schemas.tables.aggregation import (
     Aggregation,
     CustomParameters,
 )
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tables.participation import LONGEST_TURN_S, ParticipationTable
 from fluffle.schemas.tables.privacy import PrivacyTable
-from fluffle.schemas.tables.secure import SecureTable
-from fluffle.schemas.tables.steps import Bits, Cast, Quantise, Steps, rounding_to
+from fluffle.schemas.tables.secure_aggregation import SecureTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.schemas.tables.training import TrainingTable, WeightsTable
+from fluffle.schemas.tables.update_steps import Bits, Cast, Quantise, Steps, rounding_to
 
 #: The keys of [experiment] with which an evaluation can end a run.
 BY_RESULTS = ("target_accuracy", "target_value", "patience")
@@ -160,7 +160,8 @@ class Settings(Table):
     weights: WeightsTable | None = None
     devices: DevicesTable | None = None
     cost: CostTable | None = None
-    #: Steps that clients apply to an update before they send it; see schemas/tables/steps.py.
+    #: Steps that clients apply to an update before they send it; see
+    #: schemas/tables/update_steps.py.
     update: Steps | None = None
     transfer: TransferTable | None = None
     privacy: PrivacyTable | None = None

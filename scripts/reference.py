@@ -16,7 +16,7 @@ import public_names
 import typer
 
 from fluffle.commands.app import app
-from fluffle.config.keys import Key, options, sections, text_of
+from fluffle.config.key_reference import Key, options, sections, text_of
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 _OF_KEYS = """\

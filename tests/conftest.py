@@ -17,7 +17,7 @@ from hypothesis import settings
 
 from fluffle.base.errors import UserError
 from fluffle.base.imports import without_collections
-from fluffle.broker.admin.node import find_server
+from fluffle.broker.admin.private_server import find_server
 from fluffle.worker.engines import onednn
 from fluffle.worker.engines.lean_import import lean
 from tests import collection, left_out, record

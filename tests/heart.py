@@ -9,9 +9,9 @@ import numpy as np
 import pandas as pd
 from scipy.stats import mannwhitneyu
 
-from fluffle.results.study.choice import choices_among
+from fluffle.organiser.study_table.model_selection import choices_among
 from fluffle.sweeps.results import run_folders
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 EXAMPLE = Path(__file__).parents[1] / "examples/heart"
 EXPERIMENT = """

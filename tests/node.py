@@ -6,7 +6,7 @@ import subprocess
 import time
 from functools import cached_property
 
-from fluffle.broker.admin import node
+from fluffle.broker.admin import private_server
 from tests.rabbitmqctl import Rabbitmqctl, archive_of
 
 #: A server loads a thousand modules when it starts, and looks for each in a hundred folders, one
@@ -18,7 +18,7 @@ _FIRST = (
 )
 
 
-class Node(node.Node):
+class Node(private_server.Node):
     """A server that starts with less work, and runs commands in milliseconds."""
 
     @cached_property
@@ -53,9 +53,9 @@ class Node(node.Node):
         """Remove everything from the server: queues, policies and users."""
         self.ctl("delete_vhost", "/")
         self.ctl("add_vhost", "/")
-        self.ctl("set_permissions", node.USER, ".*", ".*", ".*")
+        self.ctl("set_permissions", private_server.USER, ".*", ".*", ".*")
         listed = self.ctl("list_users", "--no-table-headers").splitlines()
-        for name in {line.split("\t")[0] for line in listed} - {node.USER}:
+        for name in {line.split("\t")[0] for line in listed} - {private_server.USER}:
             self.ctl("delete_user", name)
 
     def stop(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from fluffle.worker.aliases import LossOrMetric, Tensor, Variable
+from fluffle.worker.type_aliases import LossOrMetric, Tensor, Variable
 
 if TYPE_CHECKING:
     import keras

@@ -1,4 +1,4 @@
-"""Decides whether the aggregator accepts a message. ``reasons`` explains each rejection.
+"""Decides whether the aggregator accepts a message. ``rejection_reasons`` explains each rejection.
 
 ``UpdateAdmission`` checks updates, because these checks depend on the state of the run. Each other
 kind of message has a list of checks. A check has a reason, and a function that returns True if the
@@ -18,11 +18,11 @@ from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.lora_ranks import widened
 from fluffle.aggregator.coordinator.norms import finite, norms_of
 from fluffle.aggregator.coordinator.outliers import Recent
-from fluffle.aggregator.coordinator.reasons import REASONS
+from fluffle.aggregator.coordinator.rejection_groups import REASONS
 from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.extras import with_extras
-from fluffle.base.saved import saved
+from fluffle.base.checkpoint_fields import saved
 from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
@@ -33,12 +33,12 @@ from fluffle.schemas import (
     UserError,
     transforms,
 )
-from fluffle.schemas.extras import extras_in
 from fluffle.schemas.messages import INITIALISE, assignment_id, resident_update_id
-from fluffle.schemas.site_metrics import is_mean
+from fluffle.schemas.metrics.site_metrics import is_mean
 from fluffle.schemas.submodel import cut, fits
-from fluffle.schemas.tables.steps import UpdateStep
+from fluffle.schemas.tables.update_steps import UpdateStep
 from fluffle.schemas.tensors import Spec, is_float, misfit, spec
+from fluffle.schemas.weights.extras import extras_in
 
 #: The name of a tensor: its group, then up to eight parts, because a strategy may add parts.
 _MODEL_NAME = re.compile(r"(trainable|non_trainable)(/[A-Za-z0-9_.-]{1,100}){1,8}")

@@ -13,9 +13,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
+from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
-from fluffle.aggregator.coordinator.selection import client_order
-from fluffle.aggregator.strategies.balanced import without_sites
 from fluffle.aggregator.strategies.base import (
     State,
     Strategy,
@@ -25,12 +24,13 @@ from fluffle.aggregator.strategies.base import (
     with_evaluations,
 )
 from fluffle.aggregator.strategies.extras import step_at
-from fluffle.aggregator.strategies.masked import Masked
+from fluffle.aggregator.strategies.methods.balanced.strategy import without_sites
+from fluffle.aggregator.strategies.wrappers.secure_aggregation import Masked
 from fluffle.aggregator.triggers.base import Held
-from fluffle.base.saved import saved
+from fluffle.base.checkpoint_fields import saved
 from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, Tensors
-from fluffle.schemas.masking import Member, Words
+from fluffle.schemas.secure_masks import Member, Words
 from fluffle.schemas.tensors import DTYPES, Spec
 
 #: How many bytes of updates are summed in one call.

@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import ClassVar
 
+from fluffle.aggregator.coordinator.client_selector import Selector, sample_cohort
 from fluffle.aggregator.coordinator.effects import Checkpoint
-from fluffle.aggregator.coordinator.selection import Selector, sample_cohort
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.base.saved import Saved, saved
+from fluffle.base.checkpoint_fields import Saved, saved
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 
 

@@ -48,28 +48,28 @@ from pathlib import Path
 from typing import Literal
 
 from fluffle.aggregator.coordinator.admission import UpdateAdmission
-from fluffle.aggregator.coordinator.attendance import Attendance
-from fluffle.aggregator.coordinator.decision import Wait
+from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.effects import Checkpoint, Duplicate, Effect, Hold
-from fluffle.aggregator.coordinator.evaluations import EvaluationHandler
-from fluffle.aggregator.coordinator.failure_handling import FailureHandler
-from fluffle.aggregator.coordinator.failures import Failures
-from fluffle.aggregator.coordinator.initial_version import InitialVersion
-from fluffle.aggregator.coordinator.next_version import VersionMaker
-from fluffle.aggregator.coordinator.pacing import Pacing
-from fluffle.aggregator.coordinator.partial_checkpoints import PartialCheckpoints
-from fluffle.aggregator.coordinator.pauses import Pauses
-from fluffle.aggregator.coordinator.publishing import ModelPublisher
-from fluffle.aggregator.coordinator.run_end import RunEnd
+from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandler
+from fluffle.aggregator.coordinator.handlers.failures import FailureHandler
+from fluffle.aggregator.coordinator.handlers.initial_version import InitialVersion
+from fluffle.aggregator.coordinator.handlers.next_version import VersionMaker
+from fluffle.aggregator.coordinator.handlers.partial_checkpoints import PartialCheckpoints
+from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
+from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
+from fluffle.aggregator.coordinator.handlers.scheduling import RunScheduler
+from fluffle.aggregator.coordinator.handlers.updates import UpdateHandler
+from fluffle.aggregator.coordinator.hang_detection import Pauses
+from fluffle.aggregator.coordinator.liveness import Attendance
 from fluffle.aggregator.coordinator.run_state import Phase, RunState
-from fluffle.aggregator.coordinator.scheduling import RunScheduler
-from fluffle.aggregator.coordinator.selection import Selector
-from fluffle.aggregator.coordinator.updates import UpdateHandler
+from fluffle.aggregator.coordinator.straggler_wait import Pacing
+from fluffle.aggregator.coordinator.version_decision import Wait
 from fluffle.aggregator.strategies.base import Strategy, asks_of
 from fluffle.aggregator.strategies.earlier import needs_new_workers
 from fluffle.aggregator.strategies.extras import takes_any_extras
 from fluffle.aggregator.triggers.registry import make_trigger
-from fluffle.base.saved import saved
+from fluffle.base.checkpoint_fields import saved
 from fluffle.schemas import (
     ClientFailed,
     ClientUpdate,
@@ -81,7 +81,7 @@ from fluffle.schemas import (
     Tensors,
 )
 from fluffle.schemas.messages import FromWorker
-from fluffle.schemas.stillness import Stillness
+from fluffle.schemas.wire.stall_header import Stillness
 
 
 class Coordinator:

@@ -17,8 +17,8 @@ from fluffle.schemas import (
     GlobalModel,
     UnmaskRequest,
 )
-from fluffle.schemas.auc_bins import AucBins
-from fluffle.schemas.facts import UpdateFacts
+from fluffle.schemas.wire.auc_bins import AucBins
+from fluffle.schemas.wire.update_facts import UpdateFacts
 
 _FACTS = tuple(UpdateFacts.model_fields)
 

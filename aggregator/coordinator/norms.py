@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.aggregator.strategies.fold import blocks, squared_norm
+from fluffle.aggregator.strategies.arithmetic.summation import blocks, squared_norm
 from fluffle.schemas import Tensors
 from fluffle.schemas.tensors import Array, is_bounded, is_float, spec
 

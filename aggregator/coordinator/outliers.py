@@ -20,12 +20,12 @@ from math import inf, sqrt
 
 import numpy as np
 
+from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.effects import UpdateRecord
 from fluffle.aggregator.coordinator.norms import length_of
-from fluffle.aggregator.coordinator.selection import client_order
 from fluffle.aggregator.expected_norm import RANDOM_WALK
-from fluffle.aggregator.strategies.fold import Sum
-from fluffle.base.saved import saved
+from fluffle.aggregator.strategies.arithmetic.summation import Sum
+from fluffle.base.checkpoint_fields import saved
 from fluffle.schemas import Tensors
 from fluffle.schemas.experiment import AdmissionTable
 from fluffle.schemas.tensors import LIMIT

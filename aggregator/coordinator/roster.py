@@ -11,7 +11,7 @@ failed      has failed in this version
 unable      a site that has said no, has no training left, or has never been able to train
 left        a site that has said that it stops
 silent      a site that has not been heard in time
-stuck       is alive, but has made no progress for too long (``pauses``)
+stuck       is alive, but has made no progress for too long (``hang_detection``)
 hung        a pooled client whose turn has ended while it was stuck. Another turn could hang another
             slot, so it gets none while its training is still reported
 ==========  ========================================================================================
@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal, get_args
 
-from fluffle.base.saved import saved
+from fluffle.base.checkpoint_fields import saved
 from fluffle.schemas import Assignment
 
 State = Literal[

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Literal
 
 from fluffle.aggregator.coordinator.buffer import Buffer
+from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.cohort_turns import CohortTurns
 from fluffle.aggregator.coordinator.concurrent_turns import ConcurrentTurns
 from fluffle.aggregator.coordinator.effects import Checkpoint
-from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.coordinator.timers import Timers
 from fluffle.aggregator.coordinator.turns import Turns
 from fluffle.aggregator.strategies.base import Strategy

@@ -20,11 +20,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import ClassVar, Literal
 
+from fluffle.aggregator.coordinator.client_selector import NEVER, Selector
 from fluffle.aggregator.coordinator.effects import Checkpoint
-from fluffle.aggregator.coordinator.patience import Patience
 from fluffle.aggregator.coordinator.roster import Roster, is_site
-from fluffle.aggregator.coordinator.selection import NEVER, Selector
-from fluffle.base.saved import Saved, saved
+from fluffle.aggregator.coordinator.turn_timeout import Patience
+from fluffle.base.checkpoint_fields import Saved, saved
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, Plan, RunStamp
 from fluffle.schemas.messages import INITIALISE, assignment_id, state_name
 

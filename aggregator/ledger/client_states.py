@@ -1,4 +1,5 @@
-"""Stores the states that pooled clients have sent with their updates (``schemas.client_states``).
+"""Stores the states that pooled clients have sent with their updates
+(``schemas.weights.client_states``).
 
 Each state is a file among the weights, so it has a hash, is replicated, and is on disk before the
 transaction that records its update. The table ``client_states`` names the files.

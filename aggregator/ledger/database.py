@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from fluffle.aggregator.ledger.change_capture import Recorder, Replicates
+from fluffle.aggregator.ledger.checksum import break_seal, seal
 from fluffle.aggregator.ledger.disk import cannot_write, deleted, make_folder
-from fluffle.aggregator.ledger.leftovers import refuse_without_run
+from fluffle.aggregator.ledger.orphan_files import refuse_without_run
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader, is_damage
-from fluffle.aggregator.ledger.recorder import Recorder, Replicates
 from fluffle.aggregator.ledger.schema import migrate, schema_of
-from fluffle.aggregator.ledger.seal import break_seal, seal
-from fluffle.aggregator.ledger.weights import StaleLeader
-from fluffle.base.journal_mode import journal_mode
+from fluffle.aggregator.ledger.weights_store import StaleLeader
+from fluffle.base.sqlite_journal_mode import journal_mode
 from fluffle.schemas import UserError
 
 _log = logging.getLogger(__name__)

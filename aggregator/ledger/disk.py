@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from fluffle.base.durable import make_folders
+from fluffle.base.durable_files import make_folders
 from fluffle.schemas import UserError
 
 #: The disk is full, a quota is used up, or the file reached the largest allowed size.

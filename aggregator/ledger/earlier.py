@@ -7,14 +7,19 @@ from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 
-from fluffle.aggregator.ledger.leftovers import RECORDED
+from fluffle.aggregator.ledger.experiment_record import read_environments
+from fluffle.aggregator.ledger.orphan_files import RECORDED
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
-from fluffle.aggregator.ledger.record import read_environments
-from fluffle.aggregator.strategies.balanced import CACHE_MB, BalancedParameters
+from fluffle.aggregator.strategies.methods.balanced.strategy import CACHE_MB, BalancedParameters
 from fluffle.plugins.code_files import hashes_of
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.earlier import began_earlier
-from fluffle.schemas.provenance import FIRST_RELEASE, SECOND_RELEASE, DataDescription, Stage
+from fluffle.schemas.metadata.provenance import (
+    FIRST_RELEASE,
+    SECOND_RELEASE,
+    DataDescription,
+    Stage,
+)
 from fluffle.schemas.tables.aggregation import DEADLINE_S, AggregationTable, keys_of
 from fluffle.schemas.tables.device_tables import is_path
 

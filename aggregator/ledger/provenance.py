@@ -21,15 +21,15 @@ from pydantic import TypeAdapter
 
 from fluffle.aggregator.ledger.earlier import log_unrecorded, unrecorded_stage, with_split_rules
 from fluffle.aggregator.run_context import RunContext
-from fluffle.base.durable import make_folders, replace_file
+from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
 from fluffle.base.logs import warn
+from fluffle.plugins.captured_globals import surroundings_of
 from fluffle.plugins.code_files import CodeFiles, code_sha256, files_of, hashes_of
-from fluffle.plugins.plain_code import plain
-from fluffle.plugins.surroundings import surroundings_of
+from fluffle.plugins.normalised_code import plain
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.provenance import SPLIT_RULES, Stage
+from fluffle.schemas.metadata.provenance import SPLIT_RULES, Stage
 
 _log = logging.getLogger(__name__)
 

@@ -15,15 +15,8 @@ from pydantic import ValidationError
 
 from fluffle.aggregator.coordinator.effects import Checkpoint, UpdateRecord
 from fluffle.aggregator.coordinator.outliers import FIRSTS, VERSIONS
-from fluffle.aggregator.coordinator.site_means import REMEMBERED
-from fluffle.aggregator.ledger.client_cache import OPEN, read_entries
+from fluffle.aggregator.coordinator.site_metric_means import REMEMBERED
 from fluffle.aggregator.ledger.client_states import StateKey, state_file, state_files
-from fluffle.aggregator.ledger.folds import (
-    buffered_folds,
-    first_folds,
-    optional_facts,
-    version_folds,
-)
 from fluffle.aggregator.ledger.schema import SCHEMA, has_table, migrate, schema_of
 from fluffle.aggregator.ledger.site_results import (
     SiteResult,
@@ -33,9 +26,16 @@ from fluffle.aggregator.ledger.site_results import (
     newest_yardstick,
     results_of,
 )
-from fluffle.aggregator.ledger.wal import examine_log
-from fluffle.aggregator.ledger.weights import Store
-from fluffle.aggregator.strategies.balanced import remembers, without_sites
+from fluffle.aggregator.ledger.strategy_cache import OPEN, read_entries
+from fluffle.aggregator.ledger.update_records import (
+    buffered_folds,
+    first_folds,
+    optional_facts,
+    version_folds,
+)
+from fluffle.aggregator.ledger.wal_check import examine_log
+from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.strategies.methods.balanced.strategy import remembers, without_sites
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError, decode
 from fluffle.schemas.messages import state_name
 

@@ -18,12 +18,12 @@ from pydantic import BaseModel, ValidationError
 
 from fluffle.aggregator.ledger.facts.sites import first_versions
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.weights import Store
+from fluffle.aggregator.ledger.weights_store import Store
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
-from fluffle.base.durable import make_folders, replace_file
+from fluffle.base.durable_files import make_folders, replace_file
 from fluffle.base.errors import printable
-from fluffle.base.outputs import trying_to
+from fluffle.base.output_files import trying_to
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tables.columns import Columns, as_text, from_text
 from fluffle.schemas.tensors import model_groups

@@ -15,7 +15,7 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
-from fluffle.schemas import UserError, formats
+from fluffle.schemas import UserError, format_versions
 
 META = "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value TEXT NOT NULL)"
 #: The tables of the first ledgers, which have no schema version and may lack some tables.
@@ -82,9 +82,9 @@ CREATE TABLE heard (version INTEGER PRIMARY KEY, metrics TEXT NOT NULL, told_for
 """
 
 #: The migrations, in order. Never change an existing migration. To change the tables, append a
-#: migration and raise the number in ``fluffle.schemas.formats``.
+#: migration and raise the number in ``fluffle.schemas.format_versions``.
 MIGRATIONS = (_FIRST, _TIMES_AND_NORMS, _SENDERS, _TRAFFIC, _HEARD)
-SCHEMA = formats.LEDGER
+SCHEMA = format_versions.LEDGER
 
 
 def schema_of(db: sqlite3.Connection, file: Path) -> int:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from fluffle.aggregator.ledger.schema import has_table
 from fluffle.schemas import Evaluation
-from fluffle.schemas.auc_bins import AucBins
-from fluffle.schemas.site_metrics import MEAN, is_mean, yardstick_of
+from fluffle.schemas.metrics.site_metrics import MEAN, is_mean, yardstick_of
+from fluffle.schemas.wire.auc_bins import AucBins
 
 _TABLE = (
     "CREATE TABLE IF NOT EXISTS site_results (site TEXT NOT NULL, version INTEGER NOT NULL,"

@@ -9,18 +9,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from fluffle.aggregator.ledger.facts import sums
+from fluffle.aggregator.ledger.experiment_record import trained_on
+from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.absent_clients import absent_clients
-from fluffle.aggregator.ledger.facts.decline import decline_of
+from fluffle.aggregator.ledger.facts.epsilon import privacy_of
 from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
-from fluffle.aggregator.ledger.facts.imbalance import imbalance_of
-from fluffle.aggregator.ledger.facts.lengths import is_unchanged, long_updates
 from fluffle.aggregator.ledger.facts.lost_states import lost_states
-from fluffle.aggregator.ledger.facts.personal import personal
-from fluffle.aggregator.ledger.facts.privacy import privacy_of
+from fluffle.aggregator.ledger.facts.personal_models import personal
+from fluffle.aggregator.ledger.facts.quality_decline import decline_of
+from fluffle.aggregator.ledger.facts.unusual_norms import is_unchanged, long_updates
 from fluffle.aggregator.ledger.facts.version_sizes import small_versions
+from fluffle.aggregator.ledger.facts.weight_imbalance import imbalance_of
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.record import trained_on
 from fluffle.aggregator.ledger.view import facts, measured_on
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Experiment, UserError
@@ -87,7 +87,7 @@ def summarise(ledger: LedgerReader) -> dict[str, Any]:
         "weights_sha256": sha,
         "bytes_up": now.bytes_up,
         "bytes_down": now.bytes_down,
-        "traffic": {name: asdict(of_one) for name, of_one in sums.traffic(ledger).items()},
+        "traffic": {name: asdict(of_one) for name, of_one in totals.traffic(ledger).items()},
         "kept_updates": kept,
         "kept_bytes": kept_bytes,
         "epsilon": private and private["epsilon"],

@@ -16,9 +16,10 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Literal, NamedTuple
 
-from fluffle.aggregator.ledger.damage import blamed
-from fluffle.aggregator.ledger.facts import sums
-from fluffle.aggregator.ledger.facts.personal import (
+from fluffle.aggregator.ledger.checksum import is_sealed
+from fluffle.aggregator.ledger.corruption_checks import blamed
+from fluffle.aggregator.ledger.facts import totals
+from fluffle.aggregator.ledger.facts.personal_models import (
     UNTOLD,
     OwnModels,
     has_untrained_model,
@@ -26,12 +27,11 @@ from fluffle.aggregator.ledger.facts.personal import (
     with_own_models,
 )
 from fluffle.aggregator.ledger.facts.sites import Site, sites
-from fluffle.aggregator.ledger.facts.sums import Traffic, UpdateSums
+from fluffle.aggregator.ledger.facts.totals import Traffic, UpdateSums
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
-from fluffle.aggregator.ledger.seal import is_sealed
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.site_metrics import is_mean
-from fluffle.schemas.spread import CLIENT, OF_GLOBAL, OF_OWN, OF_SITES
+from fluffle.schemas.metrics.client_spread import CLIENT, OF_GLOBAL, OF_OWN, OF_SITES
+from fluffle.schemas.metrics.site_metrics import is_mean
 
 Order = Literal["version", "turn", "newest"]
 _ORDERS: Mapping[Order, str] = {
@@ -193,7 +193,7 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
     ):
         closed_by[reason] = closed_by.get(reason, 0) + versions
         counted += int(size)
-    new = sums.sums_by_staleness(ledger, last)
+    new = totals.sums_by_staleness(ledger, last)
     added = {
         staleness: known.get(staleness, UpdateSums()) + more for staleness, more in new.items()
     }
@@ -202,7 +202,7 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
     (besides,) = ledger.query(
         "SELECT TOTAL(messages), TOTAL(bytes_up), TOTAL(bytes_down) FROM traffic"
     )
-    evaluated_version, metrics = sums.newest_evaluation(ledger)
+    evaluated_version, metrics = totals.newest_evaluation(ledger)
     own_models = before.own_models if before else UNTOLD
     if evaluated_version is not None:
         own_models = own_models_at(ledger, evaluated_version, own_models)
@@ -223,10 +223,10 @@ def facts(ledger: LedgerReader, before: Facts | None = None) -> Facts:
         closed_by=closed_by,
         counted=counted,
         buffered=ledger.count("updates WHERE version IS NULL AND disposition = 'buffered'"),
-        rejected=sums.rejected(ledger),
+        rejected=totals.rejected(ledger),
         duplicates=int(meta.get("duplicates", 0)),
         dropouts=ledger.count("dropouts"),
-        failures=sums.failures(ledger),
+        failures=totals.failures(ledger),
         evaluated_version=evaluated_version,
         metrics=metrics,
         own_models=own_models,

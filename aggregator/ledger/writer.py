@@ -1,9 +1,9 @@
 """The ledger: one SQLite file that records what happened to every update.
 
 A version and the updates in it are recorded in one transaction. The files beside the ledger contain
-the weights (``weights``) and the kept updates (``archive``). Weights and updates are written and
-fsynced before the transaction that names their files. ``schema`` describes the tables, ``reader``
-reads them, ``database`` has the transactions.
+the weights (``weights_store``) and the kept updates (``update_archive``). Weights and updates are
+written and fsynced before the transaction that names their files. ``schema`` describes the tables,
+``reader`` reads them, ``database`` has the transactions.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from functools import partial
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.effects import Checkpoint, MakeVersion, SaveBuffer, UpdateRecord
-from fluffle.aggregator.ledger.archive import Archive, Place
-from fluffle.aggregator.ledger.client_cache import OPEN, PREFIX, CacheFiles, has_own_file
+from fluffle.aggregator.ledger.change_capture import Replicates
 from fluffle.aggregator.ledger.client_states import StateKey, delete_other_states, insert_states
-from fluffle.aggregator.ledger.facts.sums import Traffic
-from fluffle.aggregator.ledger.folds import delete_buffered, insert_folds
-from fluffle.aggregator.ledger.older import OlderVersions, keeps_older
-from fluffle.aggregator.ledger.recorder import Replicates
-from fluffle.aggregator.ledger.retention import needed_files, new_best
-from fluffle.aggregator.ledger.run_entry import RunEntry
+from fluffle.aggregator.ledger.facts.totals import Traffic
+from fluffle.aggregator.ledger.rollback_versions import OlderVersions, keeps_older
 from fluffle.aggregator.ledger.site_results import delete_means, insert_result, newest_yardstick
-from fluffle.aggregator.ledger.weights import StaleLeader, Store, begun
+from fluffle.aggregator.ledger.start_or_resume import RunEntry
+from fluffle.aggregator.ledger.strategy_cache import OPEN, PREFIX, CacheFiles, has_own_file
+from fluffle.aggregator.ledger.update_archive import Archive, Place
+from fluffle.aggregator.ledger.update_records import delete_buffered, insert_folds
+from fluffle.aggregator.ledger.weights_retention import needed_files, new_best
+from fluffle.aggregator.ledger.weights_store import StaleLeader, Store, begun
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.extras import is_built_in
-from fluffle.base.saved import saved
+from fluffle.base.checkpoint_fields import saved
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, Tensors, encode, tensors_sha256
 from fluffle.schemas.codec import Buffer
-from fluffle.schemas.site_metrics import EVALUATOR, yardstick_of
+from fluffle.schemas.metrics.site_metrics import EVALUATOR, yardstick_of
 
 __all__ = ["Ledger", "StaleLeader"]
 

@@ -13,7 +13,7 @@ from itertools import islice
 
 from fluffle.aggregator.observers.slow_links import SlowLinks
 from fluffle.schemas import Event
-from fluffle.schemas.progress import QUEUED, Progress
+from fluffle.schemas.wire.transfer_progress import QUEUED, Progress
 
 _log = logging.getLogger(__name__)
 

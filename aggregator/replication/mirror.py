@@ -12,14 +12,14 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path, PurePath
 
+from fluffle.aggregator.ledger.checksum import break_seal, hash_of, seal
 from fluffle.aggregator.ledger.disk import make_folder, writing
 from fluffle.aggregator.ledger.reader import LEDGER
 from fluffle.aggregator.ledger.schema import META
-from fluffle.aggregator.ledger.seal import break_seal, hash_of, seal
-from fluffle.aggregator.ledger.weights import SUFFIX, WEIGHTS
+from fluffle.aggregator.ledger.weights_store import SUFFIX, WEIGHTS
 from fluffle.aggregator.replication.log_entry import Entry, Position
-from fluffle.base.durable import sync_file, sync_folder
-from fluffle.base.journal_mode import journal_mode
+from fluffle.base.durable_files import sync_file, sync_folder
+from fluffle.base.sqlite_journal_mode import journal_mode
 from fluffle.broker import Envelope
 from fluffle.schemas import UserError
 

@@ -46,9 +46,9 @@ from itertools import chain
 from pathlib import Path
 from types import MappingProxyType
 
+from fluffle.aggregator.ledger.change_capture import Recorder, WatchedStore
 from fluffle.aggregator.ledger.disk import make_folder
-from fluffle.aggregator.ledger.recorder import Recorder, WatchedStore
-from fluffle.aggregator.ledger.weights import StaleLeader
+from fluffle.aggregator.ledger.weights_store import StaleLeader
 from fluffle.aggregator.replication.log_entry import (
     ENTRY,
     FILE,

@@ -34,7 +34,7 @@ from pydantic import Field
 
 from fluffle.aggregator.selections.base import Counted, Moment, Selection, loss_of
 from fluffle.schemas import Experiment
-from fluffle.schemas.table import Fraction, NonNegative, Positive, Table
+from fluffle.schemas.table_base import Fraction, NonNegative, Positive, Table
 
 #: The factor in the temporal uncertainty, sqrt(0.1 log R / L(i)).
 _UNCERTAINTY = 0.1

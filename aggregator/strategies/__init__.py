@@ -1,3 +1,1 @@
-"""Strategies: how updates become the next version. Each module begins with its paper and
-equation.
-"""
+"""Strategies: how updates become the next version."""

@@ -17,7 +17,8 @@ from typing import Any, Literal, cast, get_args
 import numpy as np
 from pydantic import ValidationError
 
-from fluffle.aggregator.strategies import untrained
+from fluffle.aggregator.strategies import non_trainable
+from fluffle.aggregator.strategies.arithmetic.state_operations import with_model
 from fluffle.aggregator.strategies.base import (
     SENT_STATE,
     Evaluating,
@@ -28,16 +29,15 @@ from fluffle.aggregator.strategies.base import (
 )
 from fluffle.aggregator.strategies.earlier import methods_before_0_3
 from fluffle.aggregator.strategies.extras import METHODS, Order, methods_of
-from fluffle.aggregator.strategies.operations import with_model
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import STRATEGY, blamed, guarded
 from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
 from fluffle.schemas.consistency import check_consistent
-from fluffle.schemas.extras import checked_extras
 from fluffle.schemas.messages import MAX_WORK
 from fluffle.schemas.tables.aggregation import AggregationTable, CustomParameters
 from fluffle.schemas.tables.algorithms import Asks
 from fluffle.schemas.tensors import DTYPES, NAME, Array, misfit, not_finite, spec
+from fluffle.schemas.weights.extras import checked_extras
 
 _log = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ class CustomStrategy:
         self.strategy = strategy
         self._file = user_code.file_of(type(strategy)).name
         self._sees_all = str(strategy.sends) != "changes"
-        self._growth = untrained.GrowthWatch(f"{type(strategy).__name__} in {self._file}")
+        self._growth = non_trainable.GrowthWatch(f"{type(strategy).__name__} in {self._file}")
         # An argument with a default is the user's own.
         asked = inspect.signature(strategy.init).parameters.get("seed")
         self._seed = {"seed": seed} if asked and asked.default is asked.empty else {}
@@ -161,10 +161,10 @@ class CustomStrategy:
         if self._sees_all:
             self._growth.see(state, update)
             return self._changed("accept", state, update, staleness, now=update.arrived_s)
-        weight_before = untrained.weight_in(state)
-        changes = update.model_copy(update={"tensors": untrained.visible(update.tensors)})
+        weight_before = non_trainable.weight_in(state)
+        changes = update.model_copy(update={"tensors": non_trainable.visible(update.tensors)})
         state = self._changed("accept", state, changes, staleness, now=update.arrived_s)
-        return untrained.with_update(state, update, weight_before)
+        return non_trainable.with_update(state, update, weight_before)
 
     def step(self, state: State, now: float | None = None) -> State:
         """Returns the state of the next version, with an empty buffer. Raises: UserError if the
@@ -174,7 +174,7 @@ class CustomStrategy:
         if self._sees_all:
             self._growth.check(model_of(own))
         else:
-            own = untrained.with_means(own)
+            own = non_trainable.with_means(own)
         if name := not_finite(model_of(own)):  # no client could train on such values
             raise UserError(f"{self._said('step')} NaN or infinity in model/{name}.")
         return self._version(own)
@@ -247,10 +247,10 @@ class CustomStrategy:
     # ---- calls
 
     def _visible(self, arrays: Tensors) -> Tensors:
-        return arrays if self._sees_all else untrained.visible(arrays)
+        return arrays if self._sees_all else non_trainable.visible(arrays)
 
     def _completed(self, own: State, before: State) -> State:
-        return own if self._sees_all else untrained.completed(own, before)
+        return own if self._sees_all else non_trainable.completed(own, before)
 
     def _state(self, verb: str, own: State, *arguments: Any, now: float | None = None) -> State:
         """Returns the state after a method of the user's strategy."""

@@ -27,11 +27,11 @@ from fluffle.aggregator.strategies.base import State, Strategy
 from fluffle.plugins.registry import TASK
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import ClientUpdate, Experiment, UserError, transforms
-from fluffle.schemas.extras import extras_in
 from fluffle.schemas.tables.algorithms import ALGORITHMS
-from fluffle.schemas.tables.steps import UpdateStep
+from fluffle.schemas.tables.update_steps import UpdateStep
 from fluffle.schemas.tensors import Spec, spec
 from fluffle.schemas.transforms.base import is_trainable
+from fluffle.schemas.weights.extras import extras_in
 
 #: The optional methods, each with its number of arguments. The list is closed: a user's class may
 #: have any other name already, so a further method must be something that the user opts into.

@@ -9,14 +9,14 @@ from pathlib import Path
 
 from fluffle.aggregator.disk_space import Disk
 from fluffle.aggregator.mechanisms.noise import NoiseSource
-from fluffle.aggregator.strategies.balanced import Balanced
+from fluffle.aggregator.strategies.arithmetic.clipping import AdaptiveNorm
 from fluffle.aggregator.strategies.base import Parameters, Strategy, innermost, listener_of
-from fluffle.aggregator.strategies.clipping import AdaptiveNorm
 from fluffle.aggregator.strategies.custom import CustomStrategy, custom_strategy
 from fluffle.aggregator.strategies.extras import check_fits, is_built_in, methods_of
-from fluffle.aggregator.strategies.masked import Masked
-from fluffle.aggregator.strategies.plateau import Plateau
-from fluffle.aggregator.strategies.private import Private
+from fluffle.aggregator.strategies.methods.balanced.strategy import Balanced
+from fluffle.aggregator.strategies.wrappers.central_privacy import Private
+from fluffle.aggregator.strategies.wrappers.reduce_on_plateau import Plateau
+from fluffle.aggregator.strategies.wrappers.secure_aggregation import Masked
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.tables.aggregation import CustomParameters
 
@@ -79,7 +79,7 @@ def protected(
     """Returns the strategy. If the experiment has the table ``[privacy]``, the strategy clips
     updates and adds noise.
 
-    noise, column: the results of ``fluffle.aggregator.ledger.facts.privacy.noise_of``.
+    noise, column: the results of ``fluffle.aggregator.ledger.facts.epsilon.noise_of``.
     """
     table = experiment.privacy
     if table is None:

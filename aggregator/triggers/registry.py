@@ -14,7 +14,7 @@ from pathlib import Path
 from fluffle.aggregator.triggers.base import Held, Trigger
 from fluffle.plugins.registry import TRIGGER
 from fluffle.schemas import Experiment
-from fluffle.schemas.table import NoEffect
+from fluffle.schemas.table_base import NoEffect
 
 
 class ByUpdates(Trigger):

@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import sqlite3
 
+from fluffle.aggregator.ledger.checksum import changed
 from fluffle.aggregator.ledger.facts.lost_states import lost_states
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader
-from fluffle.aggregator.ledger.seal import changed
-from fluffle.aggregator.verify import checks, files
+from fluffle.aggregator.verify import files, invariants
 from fluffle.aggregator.verify.replay import ReplayResult, replay
 from fluffle.base.errors import describe
 
@@ -17,21 +17,21 @@ __all__ = ["CHECKS", "ReplayResult", "damage", "replay", "verify"]
 
 #: The checks run in this order, because a problem from an early check may also explain problems
 #: from later checks.
-CHECKS: tuple[checks.Check, ...] = (
-    checks.file_is_whole,
-    checks.run_is_known,
-    checks.versions_are_contiguous,
-    checks.updates_have_one_disposition,
-    checks.versions_say_what_they_are_made_of,
-    checks.updates_have_their_places,
-    checks.updates_are_ours,
-    checks.staleness_is_true,
-    checks.cohorts_count_once,
-    checks.clients_keep_their_distance,
-    checks.residents_count_once,
-    checks.waiting_updates_are_buffered,
-    checks.rejections_have_reasons,
-    checks.evaluations_are_of_versions,
+CHECKS: tuple[invariants.Check, ...] = (
+    invariants.file_is_whole,
+    invariants.run_is_known,
+    invariants.versions_are_contiguous,
+    invariants.updates_have_one_disposition,
+    invariants.versions_say_what_they_are_made_of,
+    invariants.updates_have_their_places,
+    invariants.updates_are_ours,
+    invariants.staleness_is_true,
+    invariants.cohorts_count_once,
+    invariants.clients_keep_their_distance,
+    invariants.residents_count_once,
+    invariants.waiting_updates_are_buffered,
+    invariants.rejections_have_reasons,
+    invariants.evaluations_are_of_versions,
     files.weights_are_there,
     files.sums_are_there,
     files.kept_updates_are_there,

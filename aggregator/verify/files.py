@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from fluffle.aggregator.ledger.archive import UPDATES
-from fluffle.aggregator.ledger.leftovers import newest_model
+from fluffle.aggregator.ledger.orphan_files import newest_model
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.update_archive import UPDATES
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.schemas import Experiment, UserError, tensors_sha256
 

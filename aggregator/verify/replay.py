@@ -20,18 +20,17 @@ from typing import Any
 import numpy as np
 
 from fluffle.aggregator.coordinator.admission import restored
+from fluffle.aggregator.coordinator.client_selector import client_order
 from fluffle.aggregator.coordinator.lora_ranks import widened
-from fluffle.aggregator.coordinator.selection import client_order
 from fluffle.aggregator.disk_space import Disk
-from fluffle.aggregator.ledger.archive import Place, read_kept
-from fluffle.aggregator.ledger.client_cache import read_entries
 from fluffle.aggregator.ledger.earlier import refuse_two_rules
-from fluffle.aggregator.ledger.facts.privacy import noise_of
+from fluffle.aggregator.ledger.experiment_record import arithmetic
+from fluffle.aggregator.ledger.facts.epsilon import noise_of
 from fluffle.aggregator.ledger.provenance import CODE, changed_file, stages_of
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.record import arithmetic
-from fluffle.aggregator.mapped import have_read
-from fluffle.aggregator.strategies.balanced import without_sites
+from fluffle.aggregator.ledger.strategy_cache import read_entries
+from fluffle.aggregator.ledger.update_archive import Place, read_kept
+from fluffle.aggregator.mapped_tensors import have_read
 from fluffle.aggregator.strategies.base import (
     State,
     Strategy,
@@ -40,6 +39,7 @@ from fluffle.aggregator.strategies.base import (
     with_evaluations,
 )
 from fluffle.aggregator.strategies.extras import step_at, takes_any_extras, with_extras
+from fluffle.aggregator.strategies.methods.balanced.strategy import without_sites
 from fluffle.aggregator.strategies.registry import make_strategy, protected
 from fluffle.base.sizes import human_bytes
 from fluffle.plugins.code_files import files_of, imported_from

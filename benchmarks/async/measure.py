@@ -26,7 +26,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 import fluffle as fl
-from fluffle.results.report import style
+from fluffle.report import style
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 

@@ -16,7 +16,7 @@ from statistics import fmean
 from tempfile import TemporaryDirectory
 
 import fluffle as fl
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 
 HERE = Path(__file__).parent
 RUNS = Path("runs/defaults")

@@ -21,7 +21,7 @@ from trials import ROUNDS, UPDATES, DefaultRun
 
 from fluffle.aggregator.coordinator.effects import MakeVersion
 from fluffle.schemas import ClientUpdate
-from fluffle.schemas.stillness import Stillness
+from fluffle.schemas.wire.stall_header import Stillness
 
 KINDS = ("hang", "leave", "few at work")
 #: The seconds between two reports of a training.

@@ -46,7 +46,7 @@ evaluation = {{every_updates = 0}}
 """
 BROKER = """
 import pathlib, time
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 with Node(pathlib.Path("broker").resolve()) as node:
     pathlib.Path("url.tmp").write_text(node.url)
     pathlib.Path("url.tmp").rename("url")

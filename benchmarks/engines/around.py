@@ -29,7 +29,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.training.interface import Job, TrainingResult
 

@@ -19,7 +19,7 @@ import numpy as np
 from fluffle import Examples, Task
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.engines.hardware import device_in_use
+from fluffle.worker.engines.device_choice import device_in_use
 from fluffle.worker.engines.registry import ENGINES, make_trainer
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.training.interface import Job

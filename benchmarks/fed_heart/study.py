@@ -20,7 +20,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import roc_auc_score
 
 import fluffle as fl
-from fluffle.results.study.choice import choices_among
+from fluffle.organiser.study_table.model_selection import choices_among
 from fluffle.sweeps.results import run_folders
 
 sys.path.insert(0, str(Path(__file__).parents[1]))

@@ -124,7 +124,7 @@ def measure(job: Job) -> Row:
     from fluffle.aggregator.ledger.writer import Ledger
     from fluffle.aggregator.run_context import RunContext
     from fluffle.schemas import Experiment, Plan
-    from fluffle.simulation.virtual import VirtualRun
+    from fluffle.simulation.virtual_run import VirtualRun
     from fluffle.worker.tasks.registry import load_task
 
     experiment = Experiment.model_validate(document(job))

@@ -16,7 +16,7 @@ from fluffle.base.key_file import private_key
 from fluffle.base.signals import end, start
 from fluffle.base.toml_text import value_text
 from fluffle.broker import Envelope
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, tensors_sha256
 from fluffle.schemas.tensors import named

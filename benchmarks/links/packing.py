@@ -12,9 +12,9 @@ from collections.abc import Callable
 import numpy as np
 
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, transforms
-from fluffle.schemas.model_differences import difference, put_together
-from fluffle.schemas.rounded_model import as_received, packed
 from fluffle.schemas.tensors import spec
+from fluffle.schemas.weights.model_differences import difference, put_together
+from fluffle.schemas.weights.rounded_model import as_received, packed
 
 NAME = "trainable/0"
 

@@ -15,7 +15,7 @@ from programs import Fluffle
 
 from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.view import opened
-from fluffle.worker.devices.draws import generator
+from fluffle.worker.devices.random_numbers import generator
 
 
 def predict(program: Fluffle, folder: Path) -> workload.Reached | None:

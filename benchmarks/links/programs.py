@@ -15,7 +15,7 @@ from network import CENTRE
 
 import fluffle as fl
 from fluffle.aggregator.ledger.view import opened
-from fluffle.broker.admin.node import CONF, find_server
+from fluffle.broker.admin.private_server import CONF, find_server
 from fluffle.schemas import UserError
 
 SITES = [f"site{number}" for number in range(workload.SITES)]

@@ -16,8 +16,8 @@ from pathlib import Path
 from fluffle.base.logs import installed
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.services.journal import Journal
+from fluffle.worker.services.answer_journal import Journal
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
 from fluffle.worker.services.worker import WorkerService

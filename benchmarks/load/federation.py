@@ -19,13 +19,13 @@ from typing import Any
 import psutil
 from watch import Watch
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 sys.path.insert(0, str(ROOT))  # for the module with which the chaos tests check journals
 
-from tests.chaos.processes.balance import Balance, balance_of  # noqa: E402
+from tests.chaos.processes.reconciliation import Balance, balance_of  # noqa: E402
 
 FLUFFLE = [sys.executable, "-m", "fluffle"]
 #: The longest wait for any event, in seconds. A busy machine needs this long.

@@ -27,7 +27,7 @@ from pathlib import Path
 from federation import Federation
 from watch import Watch, trend_of
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 
 #: After this many versions, every process has done each kind of work at least once.
 WARM = 40

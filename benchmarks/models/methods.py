@@ -184,8 +184,8 @@ def measure(job: Job) -> Found:
     from fluffle.aggregator.ledger.reader import LedgerReader
     from fluffle.aggregator.run_context import RunContext
     from fluffle.schemas import Experiment
-    from fluffle.simulation.virtual import VirtualRun
-    from fluffle.worker.services.client_state import ClientStates
+    from fluffle.simulation.virtual_run import VirtualRun
+    from fluffle.worker.services.client_state_store import ClientStates
 
     experiment = Experiment.model_validate(document(job))
     with tempfile.TemporaryDirectory() as folder:
@@ -202,7 +202,7 @@ def _found(ledger: Any, experiment: Any, states: Any, tuned: bool) -> Found:
     from fluffle.schemas import Plan
     from fluffle.schemas.tensors import model_groups
     from fluffle.worker.engines.registry import make_trainer
-    from fluffle.worker.tasks.by_client import ByClient
+    from fluffle.worker.tasks.per_client_metrics import ByClient
     from fluffle.worker.tasks.registry import load_task
     from fluffle.worker.training import interface
 

@@ -65,7 +65,7 @@ def trained(name: str) -> Callable[[int], int]:
     from fluffle.schemas import ClientUpdate, RunStamp
     from fluffle.schemas.codec import encode
     from fluffle.worker.engines.registry import make_trainer
-    from fluffle.worker.services.answers import delta
+    from fluffle.worker.services.turn_answers import delta
     from fluffle.worker.training.interface import Job
 
     trainer = make_trainer(plan_of(name))

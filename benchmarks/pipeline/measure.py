@@ -47,7 +47,7 @@ def run(*flags: str) -> dict[str, Any]:
 
 def aggregator_alone(slots: int, *flags: str) -> dict[str, Any]:
     """Returns the summary of ``fluffle aggregator`` in its own process, over RabbitMQ."""
-    from fluffle.broker.admin.node import Node
+    from fluffle.broker.admin.private_server import Node
 
     with tempfile.TemporaryDirectory() as folder, Node() as node:
         where = ["--broker", node.url]

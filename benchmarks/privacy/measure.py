@@ -14,11 +14,11 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.aggregator.ledger.facts.privacy import epsilons
+from fluffle.aggregator.ledger.facts.epsilon import epsilons
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.tasks import registry as tasks
 
 SEEDS = (1, 2, 3)

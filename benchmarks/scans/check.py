@@ -12,9 +12,9 @@ from pathlib import Path
 import nibabel
 import numpy as np
 
-from fluffle.schemas.mapping import TableMapping
+from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import DeclaredColumn
-from fluffle.worker.files.scans.folder_fit import fit_of_folder
+from fluffle.worker.files.scans.folder_check import fit_of_folder
 
 CASES = (
     (200, (128, 128, 64)),

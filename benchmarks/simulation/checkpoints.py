@@ -12,10 +12,10 @@ import numpy as np
 
 import fluffle as fl
 from fluffle.aggregator.run_context import RunContext
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
+from fluffle.simulation.checkpoint_schedule import EVERY
 from fluffle.simulation.checkpoints import CHECKPOINT
-from fluffle.simulation.schedule import EVERY
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 
 #: Parameters of the model, clients, whether each keeps a model's worth of state, and updates.
 CASES = [(100_000, 1000, False, 10_000), (100_000, 1000, True, 2000), (5_000_000, 1000, False, 200)]

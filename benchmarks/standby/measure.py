@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 
 FLUFFLE = [sys.executable, "-m", "fluffle"]
 PATIENCE_S = 180.0

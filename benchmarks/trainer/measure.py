@@ -111,8 +111,8 @@ def streamed(name: str, read: Callable[[Any, Any, str], Any]) -> Callable[[], ob
     import tensorflow as tf
 
     from fluffle.plugins.user_code import give
-    from fluffle.worker.data.structure import Examples
-    from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
+    from fluffle.worker.data.nested_arrays import Examples
+    from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer
     from fluffle.worker.tasks.registry import TASKS, load_task
     from fluffle.worker.tasks.task import StreamedTask
 

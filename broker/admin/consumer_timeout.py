@@ -13,7 +13,7 @@ import logging
 import re
 
 from fluffle.broker import AggregatorPort
-from fluffle.broker.rabbitmq.port import Port
+from fluffle.broker.rabbitmq.amqp.base_port import Port
 from fluffle.broker.topology import TURN_TIMEOUT_S
 from fluffle.schemas import Experiment
 

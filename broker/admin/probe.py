@@ -14,7 +14,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.admin.session import NoAnswer, Session, count, open_session
-from fluffle.broker.rabbitmq.internals import server_properties
+from fluffle.broker.rabbitmq.amqp.pika_internals import server_properties
 from fluffle.broker.topology import Queue, Topology
 from fluffle.schemas.codec import MAX_MESSAGE_BYTES
 

@@ -18,10 +18,10 @@ from pika.exceptions import (
 )
 
 from fluffle.broker.errors import BrokerUnreachable, PublishersBlocked
-from fluffle.broker.rabbitmq.connection import where_of
-from fluffle.broker.rabbitmq.explain import describe, refusal_of, root_cause
-from fluffle.broker.rabbitmq.internals import Connection, abort, loop_of
-from fluffle.broker.rabbitmq.port import Settings
+from fluffle.broker.rabbitmq.amqp.base_port import Settings
+from fluffle.broker.rabbitmq.amqp.connection import where_of
+from fluffle.broker.rabbitmq.amqp.error_messages import describe, refusal_of, root_cause
+from fluffle.broker.rabbitmq.amqp.pika_internals import Connection, abort, loop_of
 from fluffle.broker.topology import Topology
 
 #: How long to wait for an answer, in seconds: longer than any answer takes, but not too long for a

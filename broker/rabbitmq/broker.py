@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from fluffle.broker.rabbitmq.aggregator import RabbitMQAggregatorPort
-from fluffle.broker.rabbitmq.explain import unsupported_streams
-from fluffle.broker.rabbitmq.helper import RabbitMQHelperPort
-from fluffle.broker.rabbitmq.port import Settings
-from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
+from fluffle.broker.rabbitmq.aggregator_port import RabbitMQAggregatorPort
+from fluffle.broker.rabbitmq.amqp.base_port import Settings
+from fluffle.broker.rabbitmq.amqp.error_messages import unsupported_streams
+from fluffle.broker.rabbitmq.helper_port import RabbitMQHelperPort
+from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
 from fluffle.broker.topology import Topology
 
 _log = logging.getLogger(__name__)

@@ -11,17 +11,17 @@ from collections.abc import Iterator, Mapping
 
 from fluffle.plugins.registry import PARTITION, UPDATE_STEP
 from fluffle.schemas.consistency.algorithms import check_algorithm, check_fedrep, refuse_unknown
-from fluffle.schemas.consistency.decisions import check_decisions, check_names
 from fluffle.schemas.consistency.privacy import check_privacy
-from fluffle.schemas.consistency.secure import check_secure
+from fluffle.schemas.consistency.secure_aggregation import check_secure
+from fluffle.schemas.consistency.selection_and_trigger import check_decisions, check_names
 from fluffle.schemas.consistency.sites import check_sites
 from fluffle.schemas.consistency.submodels import check_lora_ranks
 from fluffle.schemas.settings import Settings
-from fluffle.schemas.table import NoEffect, Table, check_idle_keys
+from fluffle.schemas.table_base import NoEffect, Table, check_idle_keys
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.schemas.tables.steps import MAX_STEPS
 from fluffle.schemas.tables.training import ENGINES_WITH_LANES
+from fluffle.schemas.tables.update_steps import MAX_STEPS
 
 
 def check_consistent(experiment: Settings, *, stored: bool) -> None:

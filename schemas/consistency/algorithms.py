@@ -7,7 +7,7 @@ from pydantic import ValidationError
 from fluffle.plugins.registry import ALGORITHM, TASK
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas.settings import Settings
-from fluffle.schemas.table import NoEffect
+from fluffle.schemas.table_base import NoEffect
 from fluffle.schemas.tables.aggregation import CustomParameters
 from fluffle.schemas.tables.algorithms import ALGORITHMS, OF_STRATEGY, FedRepParameters
 

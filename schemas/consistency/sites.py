@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from fluffle.schemas.consistency.decisions import UNIFORM
+from fluffle.schemas.consistency.selection_and_trigger import UNIFORM
 from fluffle.schemas.settings import Settings
-from fluffle.schemas.table import NoEffect
+from fluffle.schemas.table_base import NoEffect
 from fluffle.schemas.tables.participation import SITE_NAME
 
 

@@ -12,7 +12,7 @@ from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo
 
 from fluffle.plugins.registry import STRATEGY
 from fluffle.plugins.user_code import is_custom
-from fluffle.schemas.table import (
+from fluffle.schemas.table_base import (
     STORED,
     Fraction,
     KeywordArguments,

@@ -14,7 +14,7 @@ from typing import Literal
 from pydantic import Field
 
 from fluffle.plugins.registry import STRATEGY
-from fluffle.schemas.table import NonNegative, Positive, Table
+from fluffle.schemas.table_base import NonNegative, Positive, Table
 from fluffle.schemas.tables.training import TrainingTable
 
 #: What a strategy may require of clients besides the update: SCAFFOLD's control variates (arXiv

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, model_validator
 
-from fluffle.schemas.encoding import MAX_CATEGORIES, ColumnEncoding, Encoding
-from fluffle.schemas.table import Arguments, PlanTable
+from fluffle.schemas.metadata.table_encoding import MAX_CATEGORIES, ColumnEncoding, Encoding
+from fluffle.schemas.table_base import Arguments, PlanTable
 
 #: The columns travel in the head of each model, which must also have room for their means.
 MAX_BYTES = 30_000

@@ -14,7 +14,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, ValidationInfo
 
-from fluffle.schemas.table import STORED
+from fluffle.schemas.table_base import STORED
 
 #: The largest number of values in one table.
 MAX_NUMBERS = 400_000

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, ValidationInfo, model_validator
 
-from fluffle.schemas.table import (
+from fluffle.schemas.table_base import (
     STORED,
     Fraction,
     MayChange,

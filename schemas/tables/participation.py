@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from fluffle.schemas.table import (
+from fluffle.schemas.table_base import (
     Fraction,
     KeywordArguments,
     MayChange,

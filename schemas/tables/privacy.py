@@ -7,7 +7,14 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from fluffle.plugins.registry import MECHANISM
-from fluffle.schemas.table import Fraction, KeywordArguments, NoEffect, OnlyWith, Positive, Table
+from fluffle.schemas.table_base import (
+    Fraction,
+    KeywordArguments,
+    NoEffect,
+    OnlyWith,
+    Positive,
+    Table,
+)
 
 
 class PrivacyTable(Table):

@@ -6,8 +6,8 @@ from typing import Annotated, Literal, get_args
 
 from pydantic import Field
 
-from fluffle.schemas.table import NonNegative, OnlyWith, PlanTable, Positive, Scalar
-from fluffle.schemas.tables.schedules import Schedule
+from fluffle.schemas.table_base import NonNegative, OnlyWith, PlanTable, Positive, Scalar
+from fluffle.schemas.tables.learning_rate_schedules import Schedule
 
 #: ``worker/engines/registry.py`` has an engine for each of these names.
 EngineName = Literal["tensorflow", "jax", "torch"]

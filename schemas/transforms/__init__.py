@@ -13,11 +13,11 @@ from itertools import accumulate
 from pathlib import Path
 
 from fluffle.schemas.tensors import Spec, Tensors, spec
-from fluffle.schemas.transforms.auto import packed_names
+from fluffle.schemas.transforms.auto_bits import packed_names
 from fluffle.schemas.transforms.base import Draws, Transform
 from fluffle.schemas.transforms.custom import Custom
-from fluffle.schemas.transforms.rounding import Quantise
-from fluffle.schemas.transforms.sparse import Sparsify
+from fluffle.schemas.transforms.quantisation import Quantise
+from fluffle.schemas.transforms.sparsification import Sparsify
 
 __all__ = ["Draws", "apply", "check", "has_varying_size", "restore", "sent_spec"]
 
@@ -38,7 +38,7 @@ def apply(
     """Apply the ``[[update]]`` steps to a delta. Returns the tensors to send, and the tensors
     that the client keeps for its next update.
 
-    memory: what the client kept the last time; see ``fluffle.schemas.transforms.sparse``.
+    memory: what the client kept the last time; see ``fluffle.schemas.transforms.sparsification``.
     """
     kept: Tensors = {}
     for transform in [_transform(step, code) for step in steps]:

@@ -16,7 +16,7 @@ from pydantic import Field
 
 from fluffle.base.errors import UserError, contained
 from fluffle.plugins.registry import UPDATE_STEP, blamed
-from fluffle.schemas.table import KeywordArguments
+from fluffle.schemas.table_base import KeywordArguments
 from fluffle.schemas.tensors import Spec, Tensors, copied, spec
 from fluffle.schemas.transforms.base import Draws, OwnStep, Transform
 

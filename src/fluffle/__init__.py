@@ -13,34 +13,34 @@ from fluffle.plugins import OWN
 
 if TYPE_CHECKING:
     from fluffle.aggregator.selections.base import Selection
-    from fluffle.aggregator.strategies.base import State, Strategy
-    from fluffle.aggregator.strategies.extras import Order
-    from fluffle.aggregator.strategies.operations import (
+    from fluffle.aggregator.strategies.arithmetic.state_operations import (
         add_to_buffer,
         buffered,
         mean_of,
         next_version,
         with_model,
     )
+    from fluffle.aggregator.strategies.base import State, Strategy
+    from fluffle.aggregator.strategies.extras import Order
     from fluffle.aggregator.triggers.base import Held, Trigger
     from fluffle.api import Stopped, baselines, load, one_turn, run
-    from fluffle.results.run import Run, Verified
+    from fluffle.run_object import Run, Verified
     from fluffle.schemas import ClientUpdate, Experiment, Tensors, UserError
-    from fluffle.schemas.encoding import Encoding
+    from fluffle.schemas.metadata.table_encoding import Encoding
     from fluffle.sweeps.halving import Halving
     from fluffle.sweeps.random_search import Range
     from fluffle.sweeps.sweep import Sweep, SweepStopped, sweep
     from fluffle.worker.data.client_data import ClientData
-    from fluffle.worker.data.structure import Examples
-    from fluffle.worker.files.arrays import read_npz
-    from fluffle.worker.files.data_sets import load_data, read_hub
-    from fluffle.worker.files.images import read_images
-    from fluffle.worker.files.inputs import read_inputs
+    from fluffle.worker.data.nested_arrays import Examples
+    from fluffle.worker.files.load_data import load_data, read_hub
+    from fluffle.worker.files.read_images import read_images
+    from fluffle.worker.files.read_inputs import read_inputs
+    from fluffle.worker.files.read_npz import read_npz
+    from fluffle.worker.files.read_tables import read_csv, read_frame, read_parquet
     from fluffle.worker.files.study_table import StudyTable
-    from fluffle.worker.files.tables import read_csv, read_frame, read_parquet
     from fluffle.worker.language.task import language_task
     from fluffle.worker.metrics.kinds import over_all
-    from fluffle.worker.tasks.arrays import ArrayTask
+    from fluffle.worker.tasks.array_task import ArrayTask
     from fluffle.worker.tasks.keras.from_keras import keras_task
     from fluffle.worker.tasks.task import StreamedTask, Task
     from fluffle.worker.tasks.torch.task import TorchTask, torch_task
@@ -66,7 +66,7 @@ _MODULES = {
     "fluffle.aggregator.selections.base": ("Selection",),
     "fluffle.aggregator.strategies.base": ("State", "Strategy"),
     "fluffle.aggregator.strategies.extras": ("Order",),
-    "fluffle.aggregator.strategies.operations": (
+    "fluffle.aggregator.strategies.arithmetic.state_operations": (
         "add_to_buffer",
         "buffered",
         "mean_of",
@@ -76,22 +76,22 @@ _MODULES = {
     "fluffle.aggregator.triggers.base": ("Held", "Trigger"),
     "fluffle.sweeps.halving": ("Halving",),
     "fluffle.sweeps.random_search": ("Range",),
-    "fluffle.results.run": ("Run", "Verified"),
+    "fluffle.run_object": ("Run", "Verified"),
     "fluffle.api": ("Stopped", "baselines", "load", "one_turn", "run"),
     "fluffle.sweeps.sweep": ("Sweep", "SweepStopped", "sweep"),
     "fluffle.schemas": ("ClientUpdate", "Experiment", "Tensors", "UserError"),
     "fluffle.worker.data.client_data": ("ClientData",),
-    "fluffle.worker.data.structure": ("Examples",),
-    "fluffle.worker.files.arrays": ("read_npz",),
-    "fluffle.worker.files.data_sets": ("load_data", "read_hub"),
-    "fluffle.worker.files.images": ("read_images",),
+    "fluffle.worker.data.nested_arrays": ("Examples",),
+    "fluffle.worker.files.read_npz": ("read_npz",),
+    "fluffle.worker.files.load_data": ("load_data", "read_hub"),
+    "fluffle.worker.files.read_images": ("read_images",),
     "fluffle.worker.files.study_table": ("StudyTable",),
-    "fluffle.worker.files.tables": ("read_csv", "read_frame", "read_parquet"),
-    "fluffle.worker.files.inputs": ("read_inputs",),
-    "fluffle.schemas.encoding": ("Encoding",),
+    "fluffle.worker.files.read_tables": ("read_csv", "read_frame", "read_parquet"),
+    "fluffle.worker.files.read_inputs": ("read_inputs",),
+    "fluffle.schemas.metadata.table_encoding": ("Encoding",),
     "fluffle.worker.language.task": ("language_task",),
     "fluffle.worker.metrics.kinds": ("over_all",),
-    "fluffle.worker.tasks.arrays": ("ArrayTask",),
+    "fluffle.worker.tasks.array_task": ("ArrayTask",),
     "fluffle.worker.tasks.keras.from_keras": ("keras_task",),
     "fluffle.worker.tasks.task": ("StreamedTask", "Task"),
     "fluffle.worker.tasks.torch.task": ("TorchTask", "torch_task"),
@@ -101,13 +101,13 @@ _HOMES = {name: module for module, names in _MODULES.items() for name in names}
 
 OWN.update(
     {
-        "fluffle.strategies": "fluffle.aggregator.strategies.named:STRATEGIES",
+        "fluffle.strategies": "fluffle.aggregator.strategies.built_in:STRATEGIES",
         "fluffle.selections": "fluffle.aggregator.selections.registry:SELECTIONS",
         "fluffle.triggers": "fluffle.aggregator.triggers.registry:TRIGGERS",
         "fluffle.mechanisms": "fluffle.aggregator.mechanisms.registry:MECHANISMS",
-        "fluffle.partitions": "fluffle.schemas.tables.data:PARTITIONS",
+        "fluffle.partitions": "fluffle.schemas.tables.task_and_partition:PARTITIONS",
         "fluffle.algorithms": "fluffle.schemas.tables.algorithms:ALGORITHMS",
-        "fluffle.update_steps": "fluffle.schemas.tables.steps:STEPS",
+        "fluffle.update_steps": "fluffle.schemas.tables.update_steps:STEPS",
         "fluffle.tasks": "fluffle.worker.tasks.registry:TASKS",
         "fluffle.datasets": "fluffle.worker.datasets:RECIPES",
     }

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.base import logs
 from fluffle.base.errors import OneLine
-from fluffle.config.sources import Source, resolve
+from fluffle.config.python_arguments import Source, resolve
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
-from fluffle.results.frames import warn_of_missing
-from fluffle.results.run import Run, keep_task
 from fluffle.results.run_folders import run_folder
+from fluffle.results.update_rows import warn_of_missing
+from fluffle.run_object import Run, keep_task
 from fluffle.runner.launch import launch
 from fluffle.runner.placement import Placement
 from fluffle.schemas import ClientUpdate, Tensors, UserError
 from fluffle.sweeps.plan import is_sweep
-from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.tasks.registry import data_at, given_data
 
 if TYPE_CHECKING:
@@ -129,9 +129,9 @@ def run(
     """
     from fluffle.aggregator.run_context import RunContext
     from fluffle.base.tracebacks import noting_failures
-    from fluffle.monitor.decline import decline_in, decline_warning
-    from fluffle.monitor.display import Display
-    from fluffle.monitor.participation import participation_warnings
+    from fluffle.monitor.decline_warning import decline_in, decline_warning
+    from fluffle.monitor.participation_warnings import participation_warnings
+    from fluffle.monitor.terminal_display import Display
 
     warn_of_missing()
     resolved = resolve(source, overrides, None if code is None else Path(code), Folders(data, out))

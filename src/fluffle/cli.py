@@ -57,7 +57,7 @@ def _end(error: UserError) -> NoReturn:
 
     from fluffle.base.errors import origin_of, own_traceback
     from fluffle.base.logs import last_line
-    from fluffle.base.own_frames import own_frames
+    from fluffle.base.user_frames import own_frames
 
     origin = origin_of(error)
     frames = own_frames(origin) if origin else []

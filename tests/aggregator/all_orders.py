@@ -29,7 +29,7 @@ from fluffle.aggregator.coordinator.effects import (
 from fluffle.aggregator.strategies.registry import make_strategy
 from fluffle.schemas import ClientFailed, ClientUpdate, Experiment, RunStamp
 from fluffle.schemas.messages import resident_update_id
-from fluffle.schemas.stillness import Stillness
+from fluffle.schemas.wire.stall_header import Stillness
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 WEIGHTS = {"trainable/0": np.ones(1, np.float32)}

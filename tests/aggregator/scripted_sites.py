@@ -12,9 +12,9 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.schemas import ClientUpdate, Evaluation, Event, Tensors
-from fluffle.schemas.auc_bins import AucBins
 from fluffle.schemas.messages import resident_update_id
-from fluffle.schemas.stillness import Stillness
+from fluffle.schemas.wire.auc_bins import AucBins
+from fluffle.schemas.wire.stall_header import Stillness
 from tests.aggregator.scripted import MODEL, Federation, noise
 
 

@@ -14,8 +14,8 @@ from fluffle.aggregator.mechanisms.base import Sensitivity
 from fluffle.aggregator.mechanisms.noise import from_seed, from_system, normals, uniforms
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.strategies.base import model_of
-from fluffle.aggregator.strategies.private import GRID
 from fluffle.aggregator.strategies.registry import make_strategy, protected
+from fluffle.aggregator.strategies.wrappers.central_privacy import GRID
 from fluffle.schemas import ClientUpdate, Experiment, RunStamp, UserError
 
 KEY = bytes(range(32))

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fluffle.aggregator.coordinator.selection import sample_cohort
-from fluffle.aggregator.ledger.facts.privacy import epsilon, epsilons
+from fluffle.aggregator.coordinator.client_selector import sample_cohort
+from fluffle.aggregator.ledger.facts.epsilon import epsilon, epsilons
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.strategies.base import model_of

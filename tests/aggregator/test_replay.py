@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from fluffle.aggregator.ledger.archive import UPDATES, Archive
 from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.update_archive import UPDATES, Archive
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import ReplayResult, replay, verify
 from fluffle.schemas import UserError

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.recorder import Recorder
+from fluffle.aggregator.ledger.change_capture import Recorder
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.replication import log_entry, replica
 from fluffle.aggregator.replication.log_entry import Entry, Position
@@ -22,7 +22,7 @@ from fluffle.aggregator.replication.replica import Replica
 from fluffle.aggregator.verify import verify
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Experiment, UserError
-from tests.aggregator.test_ledger import fold, made
+from tests.aggregator.ledger.test_ledger import fold, made
 
 #: Where a leader dies, from the transaction on.
 BEFORE_APPEND, BEFORE_READ_BACK, BEFORE_COMMIT, BEFORE_ACK = range(4)

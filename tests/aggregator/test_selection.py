@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fluffle.aggregator.coordinator.client_selector import Selector
 from fluffle.aggregator.coordinator.concurrent_turns import ConcurrentTurns
 from fluffle.aggregator.coordinator.effects import Checkpoint
-from fluffle.aggregator.coordinator.selection import Selector
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.selections.base import AllBut, Counted, Moment, Selection
 from fluffle.aggregator.selections.min_separation import MinSeparation

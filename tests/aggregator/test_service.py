@@ -17,8 +17,8 @@ import numpy as np
 import psutil
 import pytest
 
-from fluffle.aggregator import intake
-from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME
+from fluffle.aggregator import message_intake
+from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.writer import Ledger, StaleLeader
 from fluffle.aggregator.run_context import RunContext
@@ -285,7 +285,7 @@ def test_large_updates_are_recorded_before_the_broker_takes_them_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given updates of which few fit into memory, which may be held for five minutes and longer
-    monkeypatch.setattr(intake, "MAX_PREFETCH_BYTES", 1)
+    monkeypatch.setattr(message_intake, "MAX_PREFETCH_BYTES", 1)
     rules = {"quorum": 5, "deadline_s": 1e6, "hold_s": 300.0}
     federation = Federation(tmp_path, aggregation=rules)
     federation.answer(2)

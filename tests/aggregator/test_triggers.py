@@ -10,7 +10,7 @@ import pytest
 
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.verify import replay, verify
-from fluffle.monitor.display import Display
+from fluffle.monitor.terminal_display import Display
 from fluffle.schemas import Experiment, UserError
 from tests.aggregator.scripted import Federation
 

@@ -13,20 +13,20 @@ import numpy as np
 import pytest
 
 from fluffle.aggregator.coordinator.effects import UpdateRecord
-from fluffle.aggregator.ledger.archive import UPDATES
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.weights import Store
+from fluffle.aggregator.ledger.update_archive import UPDATES
+from fluffle.aggregator.ledger.weights_store import Store
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify
-from fluffle.aggregator.verify.live import seen_at_broker, unpublished_end, wrong_at_broker
+from fluffle.aggregator.verify.broker_state import seen_at_broker, unpublished_end, wrong_at_broker
 from fluffle.broker import Envelope
-from fluffle.broker.admin.inspection import FederationView
+from fluffle.broker.admin.federation_state import FederationView
 from fluffle.broker.parts import Parts
 from fluffle.commands.verify import verify_run
 from fluffle.schemas import Experiment, GlobalModel, UserError, decode, tensors_sha256
 from fluffle.schemas.messages import resident_update_id
+from tests.aggregator.ledger.test_ledger import made
 from tests.aggregator.scripted import Federation
-from tests.aggregator.test_ledger import made
 
 COHORT = {"mode": "cohort", "sampling_rate": 0.5}
 DETERMINISTIC = {"deterministic": True, "on_deadline": "extend", "deadline_s": 1000.0}

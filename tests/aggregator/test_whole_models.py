@@ -8,7 +8,7 @@ import pytest
 
 from fluffle.base.sizes import MIB
 from fluffle.broker.parts import is_large
-from fluffle.schemas.studies import WITHDRAWN
+from fluffle.schemas.study.proposals import WITHDRAWN
 from tests.aggregator.scripted import Federation
 from tests.aggregator.scripted_sites import SiteFederation
 

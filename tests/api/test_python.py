@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 
 import fluffle as fl
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 from fluffle.plugins import user_code
 from fluffle.results.export import export
-from fluffle.results.frames import update_rows
+from fluffle.results.update_rows import update_rows
 from tests.docs import example, extension
 from tests.toy import TABLES, TASK, write_toy
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fluffle import Experiment
 from fluffle.aggregator.run_context import RunContext
-from fluffle.monitor.display import Display
+from fluffle.monitor.terminal_display import Display
 from fluffle.runner.launch import launch
 
 #: Each run waits in its training until the other run has trained too, so the runs overlap.

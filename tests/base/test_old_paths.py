@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import fluffle
-from fluffle.base.old_paths import MOVED
+from fluffle.base.old_names import MOVED
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* has moved:FutureWarning")
 PATHS = [
@@ -22,7 +22,7 @@ PATHS = [
 
 @pytest.mark.slow
 @pytest.mark.extras
-@pytest.mark.parametrize(("old", "new"), [*PATHS, ("live.runs", "monitor.live.runs")])
+@pytest.mark.parametrize(("old", "new"), PATHS)
 def test_an_old_path_gives_the_module_itself(old: str, new: str) -> None:
     if new.endswith("torch_networks"):
         pytest.importorskip("torch")

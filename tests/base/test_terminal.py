@@ -73,7 +73,7 @@ def test_a_user_without_a_home_folder_can_draw_a_report(tmp_path):
     # Given a user of whom the system knows no home folder, as in some containers
     script = (
         "import os, pwd; del os.environ['HOME']; pwd.getpwuid = lambda uid: {}[uid]\n"
-        "import fluffle.results.report.interactive; print('imported')"
+        "import fluffle.report.interactive; print('imported')"
     )
     words = [sys.executable, "-c", script]
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True)

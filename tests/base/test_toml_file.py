@@ -9,8 +9,8 @@ import pytest
 
 from fluffle.config.experiment_file import read_document
 from fluffle.schemas import UserError
-from fluffle.sites.folder import SiteFolder
-from fluffle.worker.site.policy import SitePolicy
+from fluffle.site.policy.rules import SitePolicy
+from fluffle.site.setup.folder import SiteFolder
 
 SITE = 'name = "north"\nbroker = "amqps://hub"\n'
 Reader = Callable[[Path], object]

@@ -20,6 +20,7 @@ def test_a_worker_and_the_aggregator_hold_few_models(tmp_path):
     rows = [line.strip("| ").split(" | ") for line in done.stdout.splitlines()]
     copies = {row[0]: row[-1] for row in rows}
     # They need three and five models. Resident memory also has freed blocks, and on a busy machine
-    # the next model may arrive early. tests/broker/test_large.py has an exact bound for messages.
+    # the next model may arrive early. tests/broker/test_large_messages.py has an exact bound for
+    # messages.
     assert 1 < float(copies["worker"]) <= 5.5
     assert 3 < float(copies["aggregator"]) <= 7.5

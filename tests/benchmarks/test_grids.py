@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 

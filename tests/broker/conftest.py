@@ -11,8 +11,8 @@ import pika
 import pytest
 
 from fluffle.broker.embedded import EmbeddedBroker
+from fluffle.broker.rabbitmq.amqp.message_properties import envelope
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.rabbitmq.envelopes import envelope
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import AggregatorPort, Broker, Envelope, WorkerPort
 from tests.node import Node

@@ -12,12 +12,12 @@ import pika
 import pytest
 
 from fluffle.broker import Envelope
-from fluffle.broker.admin.node import Node
-from fluffle.broker.rabbitmq.address import completed
+from fluffle.broker.admin.private_server import Node
+from fluffle.broker.rabbitmq.amqp.base_port import Settings
+from fluffle.broker.rabbitmq.amqp.broker_url import completed
+from fluffle.broker.rabbitmq.amqp.connection import Link, refused_backoff
+from fluffle.broker.rabbitmq.amqp.credentials import Credentials, Refusals
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.rabbitmq.connection import Link, refused_backoff
-from fluffle.broker.rabbitmq.credentials import Credentials, Refusals
-from fluffle.broker.rabbitmq.port import Settings
 from fluffle.broker.topology import Topology
 from fluffle.schemas import UserError
 from tests.broker.conftest import PATIENCE_S, Ports

@@ -13,7 +13,7 @@ import pytest
 from pika import BasicProperties
 from pika.data import encode_short_string
 
-from fluffle.broker.rabbitmq.envelopes import delivery_count
+from fluffle.broker.rabbitmq.amqp.message_properties import delivery_count
 from fluffle.broker.topology import EVENTS, UPDATES
 from fluffle.broker.transport import Delivery, Envelope
 from tests.broker.conftest import PATIENCE_S, Ports, RabbitMQHarness

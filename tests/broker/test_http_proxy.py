@@ -22,15 +22,15 @@ import pytest
 from fluffle.broker.admin.permissions import of_resident
 from fluffle.broker.admin.session import open_session
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
-from fluffle.broker.rabbitmq.address import completed
+from fluffle.broker.rabbitmq.amqp.broker_url import completed
+from fluffle.broker.rabbitmq.amqp.http_proxy import Proxy
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.rabbitmq.proxy import Proxy
 from fluffle.broker.topology import Topology
 from fluffle.broker.transport import Envelope
-from fluffle.commands.reside import SiteOptions, _first_connection
+from fluffle.commands.site_join import SiteOptions, _first_connection
 from fluffle.schemas import UserError
-from fluffle.sites.connection_check import ConnectionCheck
-from fluffle.sites.folder import Invitation, SiteFolder
+from fluffle.site.setup.connection_check import ConnectionCheck
+from fluffle.site.setup.folder import Invitation, SiteFolder
 from tests.broker.conftest import PATIENCE_S
 from tests.broker.tls import PASSWORD, SITE, Certificates, SecureNode
 from tests.connect_proxy import ConnectProxy

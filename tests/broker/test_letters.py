@@ -9,12 +9,16 @@ from typing import ClassVar
 import pytest
 
 from fluffle.broker import AccessRefused, Envelope
+from fluffle.broker.admin.organiser_letters import (
+    letters_from_sites,
+    letters_to_sites,
+    send_to_sites,
+)
 from fluffle.broker.admin.permissions import Rights, of_aggregator, of_resident
-from fluffle.broker.admin.post_office import letters_from_sites, letters_to_sites, send_to_sites
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.schemas import UserError
-from fluffle.schemas.letters import MAX_LETTER_BYTES, Letter
+from fluffle.schemas.study.letters import MAX_LETTER_BYTES, Letter
 from tests.integration.processes import PATIENCE_S, wait_until
 from tests.node import Node
 

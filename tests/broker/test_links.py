@@ -19,16 +19,16 @@ from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, tensors_sha256
 from fluffle.schemas.messages import order
-from fluffle.schemas.rounded_model import as_received
-from fluffle.schemas.tables.secure import SecurePlan
+from fluffle.schemas.tables.secure_aggregation import SecurePlan
+from fluffle.schemas.weights.rounded_model import as_received
+from fluffle.site.gate.gate import Gate
+from fluffle.site.service.service import ResidentService
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext
 from fluffle.worker.services.worker import WorkerService
-from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.service import ResidentService
 from tests.broker.conftest import PATIENCE_S, STARTED
-from tests.broker.test_large import update_of
+from tests.broker.test_large_messages import update_of
 
 pytestmark = pytest.mark.rabbitmq
 
@@ -130,7 +130,9 @@ def test_an_upload_that_may_be_forgotten_starts_again_at_once(
     # Given an upload that stands still for too long near its beginning
     def may_send():
         limit_s = 600.0 if any("starts again" in line for line in said) else 0.0
-        monkeypatch.setattr("fluffle.broker.rabbitmq.upload.STOOD_STILL_S", limit_s)
+        monkeypatch.setattr(
+            "fluffle.broker.rabbitmq.transfers.update_sender.STOOD_STILL_S", limit_s
+        )
         return True
 
     update = update_of(16 * MIB)
@@ -227,7 +229,7 @@ def short_stream(monkeypatch):
     """The stream keeps six models of 8 MiB."""
     short = property(lambda names: names._stream("model-parts", names.assign, 48 * MIB, 2 * MIB))
     monkeypatch.setattr(Topology, "model_parts", short)
-    monkeypatch.setattr("fluffle.broker.rabbitmq.models_in_parts._POSITION_S", 0.0)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.transfers.model_receiver._POSITION_S", 0.0)
 
 
 @pytest.mark.slow
@@ -269,7 +271,7 @@ def test_after_a_long_run_the_broker_keeps_only_the_last_version(
     leader, far, announce, ports, rabbit, monkeypatch, said
 ):
     # Given a long stream, and a download that is under way
-    monkeypatch.setattr("fluffle.broker.rabbitmq.model_store._MANY_PARTS", 2)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.transfers.model_sender._MANY_PARTS", 2)
     announce(version(1, 8 * MIB))
     last = version(2, final=True)
     with far._changed:  # which pauses the download
@@ -293,9 +295,9 @@ def test_with_default_keys_a_model_whose_parts_are_lost_is_published_again(
     leader, far, rabbit, tmp_path, monkeypatch, until
 ):
     # Given a run on a fast clock, whose stream is deleted before the site has its weights
-    monkeypatch.setattr("fluffle.broker.meter._STALLED_S", 0.2)
+    monkeypatch.setattr("fluffle.broker.transfer_meter._STALLED_S", 0.2)
     for pause in ("LONG_S", "OFTEN_S"):
-        monkeypatch.setattr(f"fluffle.worker.site.reports.{pause}", 0.02)
+        monkeypatch.setattr(f"fluffle.site.service.progress_reports.{pause}", 0.02)
     experiment = Experiment.model_validate(TABLES | {"task": {**TABLES["task"], "clients": 0}})
     initial = version(0).content.tensors
     run = RunContext(

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from fluffle.broker import AccessRefused, Envelope
-from fluffle.broker.rabbitmq.address import completed, parameters_of
+from fluffle.broker.rabbitmq.amqp.broker_url import completed, parameters_of
+from fluffle.broker.rabbitmq.amqp.oauth_token import token_of
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.rabbitmq.token import token_of
 from fluffle.broker.transport import AggregatorPort
 from fluffle.schemas import UserError
 from tests.broker.conftest import PATIENCE_S, Ports

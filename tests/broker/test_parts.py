@@ -13,7 +13,7 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.broker.parts import Parts
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.rabbitmq.updates_in_parts import PartsConsumer
+from fluffle.broker.rabbitmq.transfers.update_receiver import PartsConsumer
 from fluffle.broker.topology import Topology
 from fluffle.schemas import Assignment, RunStamp, encode
 from tests.proxy import Proxy
@@ -97,7 +97,7 @@ def test_a_model_is_with_its_workers_before_it_is_published_and_nobody_is_told(
 ):
     # Given a worker on a fast link that has answered a model in parts
     for limit in ("_AHEAD_BYTES", "_AHEAD_SPEED"):
-        monkeypatch.setattr(f"fluffle.broker.rabbitmq.models_in_parts.{limit}", 0)
+        monkeypatch.setattr(f"fluffle.broker.rabbitmq.transfers.model_receiver.{limit}", 0)
     leader, worker = ports.leader(broker), ports.worker(broker)
     leader.publish_model(model(1, size=SIZE))
     assert worker.wait_model(None, PATIENCE_S)
@@ -178,8 +178,8 @@ def test_a_connection_that_breaks_again_and_again_costs_neither_side_a_byte(
 def test_parts_whose_sender_is_gone_are_forgotten_and_an_update_without_parts_is_told_of(
     broker, ports, names, until, waiting, monkeypatch
 ):
-    monkeypatch.setattr("fluffle.broker.rabbitmq.updates_in_parts.FORGOTTEN_S", 0.3)
-    monkeypatch.setattr("fluffle.broker.rabbitmq.updates_in_parts.MISSING_S", 0.5)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.transfers.update_receiver.FORGOTTEN_S", 0.3)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.transfers.update_receiver.MISSING_S", 0.5)
     leader, worker = ports.leader(broker), ports.worker(broker)
     leader.consume(8)
     whole = large("u")

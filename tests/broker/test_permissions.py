@@ -17,14 +17,14 @@ from pika.exceptions import ChannelClosedByBroker, ConnectionClosedByBroker
 from typer.testing import CliRunner
 
 from fluffle.broker.admin.definitions import SITE_LIMITS
-from fluffle.broker.admin.inspection import last_glimpse
+from fluffle.broker.admin.federation_state import last_glimpse
 from fluffle.broker.admin.permissions import WATCHED, of_aggregator
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
 from fluffle.broker.transport import AggregatorPort, Envelope
 from fluffle.commands.app import app
-from fluffle.monitor.live.onlooker import Onlooker
-from fluffle.schemas.run_status import RunStatus
+from fluffle.monitor.live.broker_reader import Onlooker
+from fluffle.schemas.wire.run_status import RunStatus
 from tests.broker.conftest import PATIENCE_S
 from tests.node import Node
 

@@ -8,10 +8,10 @@ from contextlib import closing
 from pika.frame import Method
 from pika.spec import Basic
 
-from fluffle.broker.rabbitmq.connection import Link
-from fluffle.broker.rabbitmq.credentials import Refusals
-from fluffle.broker.rabbitmq.port import Settings
-from fluffle.broker.rabbitmq.publisher import Publisher
+from fluffle.broker.rabbitmq.amqp.base_port import Settings
+from fluffle.broker.rabbitmq.amqp.connection import Link
+from fluffle.broker.rabbitmq.amqp.credentials import Refusals
+from fluffle.broker.rabbitmq.amqp.publisher import Publisher
 from fluffle.broker.topology import Topology
 
 

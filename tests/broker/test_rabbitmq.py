@@ -16,7 +16,7 @@ from fluffle.broker import AccessRefused, BrokerUnreachable, Envelope, TopologyM
 from fluffle.broker.errors import Closed
 from fluffle.broker.parts import LARGE_BYTES
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.rabbitmq.caretaker import Declarations
+from fluffle.broker.rabbitmq.leader.topology_repair import Declarations
 from fluffle.schemas import UserError
 from tests.urls import as_user, user_of
 
@@ -107,7 +107,7 @@ def test_a_worker_whose_user_is_removed_hears_that_and_not_of_a_right(
 def test_a_user_with_too_few_channels_hears_so_and_does_not_connect_for_ever(
     rabbit, ports, user, model, said, monkeypatch
 ):
-    monkeypatch.setattr("fluffle.broker.rabbitmq.connection.HOLDS_S", 1.0)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.amqp.connection.HOLDS_S", 1.0)
     # Given a user that may open fewer channels than a worker has
     ports.leader(rabbit.broker).publish_model(model(1))
     name = user()

@@ -323,7 +323,7 @@ def test_a_killed_broker_that_comes_back_has_lost_nothing(
 def test_a_message_that_no_parts_can_carry_is_refused_with_the_setting_that_helps(
     fragile, ports, update, model, federation, monkeypatch
 ):
-    monkeypatch.setattr("fluffle.broker.rabbitmq.publisher.MIN_PART_BYTES", 2_000_000)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.amqp.publisher.MIN_PART_BYTES", 2_000_000)
     monkeypatch.setattr("fluffle.broker.parts.LARGE_BYTES", 4_000_000)
     broker = RabbitMQBroker(fragile.url, federation)
     leader, worker = ports.leader(broker), ports.worker(broker)
@@ -474,7 +474,7 @@ def test_a_broker_that_does_not_confirm_a_model_is_said(
     rabbit, proxy, ports, model, monkeypatch, said
 ):
     # Given a leader whose broker takes longer than one that is well
-    monkeypatch.setattr("fluffle.broker.rabbitmq.publisher.SILENT_S", 0.1)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.amqp.publisher.SILENT_S", 0.1)
     leader = ports.leader(RabbitMQBroker(proxy.url, rabbit.topology.federation))
     leader.publish_model(model(1))
     assert not [line for line in said if "has not confirmed" in line]

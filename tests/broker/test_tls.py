@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
-from fluffle.broker.rabbitmq.address import completed, parameters_of, secrets_of
+from fluffle.broker.rabbitmq.amqp.broker_url import completed, parameters_of, secrets_of
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.transport import Envelope
 from fluffle.doctor.rabbitmq import find_broker

@@ -13,9 +13,9 @@ from typer.testing import CliRunner
 
 from fluffle.broker import Envelope
 from fluffle.broker.admin.definitions import SITE_LIMITS
-from fluffle.broker.admin.management import Management
+from fluffle.broker.admin.management_api import Management
 from fluffle.broker.errors import AccessRefused, BrokerUnreachable
-from fluffle.broker.rabbitmq.aggregator import RabbitMQAggregatorPort
+from fluffle.broker.rabbitmq.aggregator_port import RabbitMQAggregatorPort
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import REJECTED_TTL_S, Topology
 from fluffle.commands.app import app
@@ -256,7 +256,7 @@ def test_an_api_that_is_not_there_is_told_in_one_line() -> None:
 def test_a_leader_that_may_not_delete_old_models_still_sends_the_last_one(
     server: Node, ports: Ports, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fluffle.broker.rabbitmq.model_store._MANY_PARTS", 2)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.transfers.model_sender._MANY_PARTS", 2)
     file = tmp_path / "definitions.json"
     printed("definitions", str(file), str(tmp_path), "--declared")
     server.ctl("import_definitions", str(file))

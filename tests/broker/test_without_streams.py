@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pika.exceptions import ConnectionClosedByBroker
 
-from fluffle.broker.rabbitmq.explain import no_queue_type, unsupported_streams
+from fluffle.broker.rabbitmq.amqp.error_messages import no_queue_type, unsupported_streams
 
 
 def test_a_disabled_feature_flag_is_named() -> None:

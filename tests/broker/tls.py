@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import trustme
 
-from fluffle.broker.admin.node import free_tcp_ports
+from fluffle.broker.admin.private_server import free_tcp_ports
 from tests.node import Node
 
 #: A user's name, and his password with what a URL has to escape.

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 import fluffle as fl
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Plan
-from fluffle.worker.engines.capacity import process_capacity
+from fluffle.worker.engines.process_capacity import process_capacity
 from fluffle.worker.engines.registry import TORCH, make_slot_trainer
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.slot_processes import ProcessTrainer, SlotProcesses
 from fluffle.worker.training.interface import Job, Scope
 from tests.worker.engines.torch_tasks import trainer_of

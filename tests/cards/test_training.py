@@ -17,7 +17,7 @@ from torchmetrics import Accuracy
 import fluffle as fl
 from fluffle.doctor.machine import find_gpu
 from fluffle.worker.engines.registry import TORCH
-from fluffle.worker.engines.torch.process import device
+from fluffle.worker.engines.torch.device.selection import device
 from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
 from fluffle.worker.tasks.torch.settings import TorchSettings
 from fluffle.worker.training.interface import Job

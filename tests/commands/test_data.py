@@ -12,9 +12,9 @@ from matplotlib.image import imread
 from typer.testing import CliRunner
 
 from fluffle.commands.app import app
-from fluffle.results.heatmap import Shares, as_text, describe, draw
+from fluffle.results.label_heatmap import Shares, as_text, describe, draw
 from fluffle.schemas import UserError
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker import datasets
 from fluffle.worker.datasets.synthetic import generate
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.sites.folder import Invitation, SiteFolder
+from fluffle.site.setup.folder import Invitation, SiteFolder
 from tests.runs import write_run
 
 pytestmark = pytest.mark.slow

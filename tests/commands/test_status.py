@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 from fluffle.broker import Envelope
 from fluffle.commands.app import app
-from fluffle.monitor.display import Display
-from fluffle.monitor.metrics import AggregatorMetrics, new_registry
+from fluffle.monitor.prometheus import AggregatorMetrics, new_registry
+from fluffle.monitor.terminal_display import Display
 from fluffle.schemas import ClientFailed, ClientUpdate, Event, UserError
 from fluffle.schemas.messages import resident_update_id
 from tests.aggregator.scripted import Federation, noise

@@ -9,7 +9,7 @@ from prometheus_client import generate_latest
 from typer.testing import CliRunner
 
 from fluffle.commands.app import app
-from fluffle.monitor.metrics import AggregatorMetrics, new_registry
+from fluffle.monitor.prometheus import AggregatorMetrics, new_registry
 from tests.runs import write_run
 
 #: As with evaluation.test = "end", before the end.

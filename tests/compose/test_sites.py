@@ -16,9 +16,9 @@ import yaml
 import fluffle
 from tests.compose.stack import Stack, free_port
 from tests.docs import example
-from tests.sites.test_site import says
-from tests.worker.child.lab import SANDBOX, lab, task_with
-from tests.worker.site.wards import TASK, write_patients
+from tests.site.table_task import TASK, write_patients
+from tests.site.test_commands import says
+from tests.site.training_process.harness import SANDBOX, lab, task_with
 
 __all__ = ["lab"]
 pytestmark = [

@@ -53,7 +53,7 @@ def test_it_leads_a_run_with_no_right_and_no_file_of_its_own_to_write(
     image: str, tmp_path: Path
 ) -> None:
     # Given a broker, and a run of one site that trains beside the container
-    from fluffle.broker.admin.node import Node
+    from fluffle.broker.admin.private_server import Node
     from tests.integration.processes import Started
     from tests.integration.test_fleet import EXPERIMENT, TASK
 

@@ -12,7 +12,7 @@ import pytest
 
 from fluffle.base.logs import once_each
 from fluffle.config.experiment_file import experiment_of, load_experiment
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Experiment
 from fluffle.schemas.experiment import log
 from fluffle.sweeps.plan import make_plan

@@ -13,7 +13,7 @@ import pytest
 import fluffle as fl
 from fluffle.config.experiment_file import load_experiment
 from fluffle.config.lookup import experiment_file, load_source, shipped
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 from fluffle.schemas.tables.device_tables import rows_of
 from tests.commands.test_commands import says
 from tests.docs import ROOT

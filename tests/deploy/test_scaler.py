@@ -15,7 +15,7 @@ import pika
 import pytest
 import yaml
 
-from fluffle.broker.admin.management import Management
+from fluffle.broker.admin.management_api import Management
 from fluffle.broker.topology import Topology
 from tests.docs import ROOT
 from tests.node import Node

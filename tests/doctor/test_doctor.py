@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.commands.app import app
 from fluffle.doctor.machine import find_backend, find_gpu
 from tests.urls import user_of

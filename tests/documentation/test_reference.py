@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 
 from fluffle.base.errors import UserError
 from fluffle.commands.app import app
-from fluffle.config.keys import _keys_of, find, sections
+from fluffle.config.key_reference import _keys_of, find, sections
 from fluffle.schemas.experiment import Experiment
-from fluffle.schemas.table import MayChange
+from fluffle.schemas.table_base import MayChange
 from fluffle.schemas.tables.aggregation import CustomParameters, strategies
 from tests.docs import reference, text_of
 

@@ -15,8 +15,8 @@ pytest.importorskip("flwr")
 import numpy as np
 
 import fluffle as fl
-from fluffle.flower.grid.couriers import Answer
 from fluffle.flower.grid.journal import JOURNAL, Entry, Journal
+from fluffle.flower.grid.transports import Answer
 from fluffle.schemas import UserError
 from tests.flower.apps import write_one_number
 from tests.flower.commands import flower, keys

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.base.invocation import to_install
+from fluffle.base.command_lines import to_install
 from tests.flower.apps import write
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ import zstandard
 from fluffle.schemas import DecodeError, Message, decode, encode
 from fluffle.schemas.codec import pack, unpack
 from fluffle.schemas.tensors import Tensors
-from fluffle.schemas.transforms.auto import PackedUpdate
+from fluffle.schemas.transforms.auto_bits import PackedUpdate
 
 PACKED_SHAPE = (16, 20)
 

@@ -19,7 +19,7 @@ import pika
 import psutil
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
 from fluffle.schemas import DecodeError, GlobalModel, NewerSchema, decode, encode

@@ -10,7 +10,7 @@ from pydantic import TypeAdapter
 
 from fluffle.aggregator.coordinator.admission import restored
 from fluffle.schemas import ClientUpdate, RunStamp, Tensors, transforms
-from fluffle.schemas.tables.steps import UpdateStep
+from fluffle.schemas.tables.update_steps import UpdateStep
 from fluffle.schemas.tensors import Spec, spec
 
 pytestmark = pytest.mark.slow

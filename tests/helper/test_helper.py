@@ -19,7 +19,7 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.helper.ledger import HelperLedger
 from fluffle.helper.service import HelperService, check_helper_key, own_helper, working
 from fluffle.schemas import Experiment, Masks, Message, RunStamp, UnmaskRequest, UserError, encode
-from fluffle.schemas.masking import (
+from fluffle.schemas.secure_masks import (
     Member,
     Sealed,
     blur,

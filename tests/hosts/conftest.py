@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fluffle.base.errors import UserError
-from fluffle.broker.admin.node import find_server
+from fluffle.broker.admin.private_server import find_server
 from tests.hosts.machines import NSS_WRAPPER, SSHD, Rental, new_folder
 from tests.integration.conftest import start  # noqa: F401
 from tests.left_out import Lack

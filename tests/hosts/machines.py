@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from fluffle.broker.admin.node import free_tcp_ports
+from fluffle.broker.admin.private_server import free_tcp_ports
 from tests.integration.processes import wait_until
 
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")

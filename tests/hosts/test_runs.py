@@ -19,17 +19,17 @@ import pytest
 
 from fluffle.base.errors import UserError
 from fluffle.config.lookup import load_source
-from fluffle.hosts.destinations import read_hosts
 from fluffle.hosts.group import Hosts
+from fluffle.hosts.hosts_file import read_hosts
 from fluffle.hosts.job import job_for
 from fluffle.hosts.preflight import Expected
 from fluffle.hosts.tunnel import Tunnel
 from fluffle.schemas import Plan
-from fluffle.schemas.provenance import DataDescription
+from fluffle.schemas.metadata.provenance import DataDescription
 from tests.docs import ROOT
 from tests.hosts.machines import Machine, Rental, new_key, own
 from tests.integration.processes import Start, Started, verified, version, wait_until
-from tests.worker.engines.test_hardware import driver  # noqa: F401
+from tests.worker.engines.test_device_choice import driver  # noqa: F401
 
 pytestmark = [
     pytest.mark.rabbitmq,

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import fluffle as fl
-from tests.worker.site.in_process import asking
+from tests.site.in_process import asking
 
 torch = pytest.importorskip("torch")
 peft = pytest.importorskip("peft")
@@ -80,8 +80,8 @@ def test_peft_loads_every_version_with_its_head_and_no_file_has_the_base(base, t
 
 def test_a_site_keeps_the_adapter(base, tmp_path):
     from fluffle.schemas import GlobalModel, Plan, RunStamp
-    from fluffle.worker.site.held_out import HeldOut
-    from fluffle.worker.site.kept_model import KeptModel
+    from fluffle.site.measurements.held_out_metrics import HeldOut
+    from fluffle.site.service.model_store import KeptModel
     from fluffle.worker.tasks.registry import load_task
 
     run = trained(adapted(base), tmp_path / "run", save="trained")
@@ -197,8 +197,8 @@ def test_other_frozen_weights_are_refused_before_the_folder_changes(base, tmp_pa
 
 
 def test_the_hash_of_an_earlier_release_includes_the_replaced_head(base):
-    from fluffle.worker.engines.torch.adapters import replaced_keys
-    from fluffle.worker.engines.torch.weights import Weights
+    from fluffle.worker.engines.torch.model.peft_adapters import replaced_keys
+    from fluffle.worker.engines.torch.model.weights import Weights
 
     model = adapted(base)
     earlier = Weights(model, None, torch.device("cpu")).travel.initial()

@@ -14,7 +14,7 @@ import fluffle as fl
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.verify import replay, verify
 from fluffle.commands.status import of_folder
-from fluffle.monitor.display import print_summary
+from fluffle.monitor.terminal_display import print_summary
 from tests.integration.processes import Start
 from tests.marks import nightly_case
 

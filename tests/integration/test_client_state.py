@@ -10,9 +10,9 @@ import pytest
 
 import fluffle as fl
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.schemas import group
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from tests.integration.processes import Start, verified, wait_for_version
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]

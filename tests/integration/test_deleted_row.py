@@ -11,7 +11,7 @@ import pytest
 import fluffle as fl
 from tests.integration.processes import Start, wait_until
 from tests.node import Node
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(400), pytest.mark.slow]
 

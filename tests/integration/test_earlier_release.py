@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 import fluffle as fl
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from tests.archives import untar
-from tests.chaos.sceptic import doubts, in_queues
+from tests.chaos.independent_checker import doubts, in_queues
 from tests.integration.processes import PATIENCE_S, version, wait_until
 from tests.toy import SLOW, TASK
 

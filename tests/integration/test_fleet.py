@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.processes import Start, verified
 from tests.node import Node
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -15,14 +15,14 @@ from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.commands.app import app
 from fluffle.helper.ledger import HelperLedger
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError
-from fluffle.schemas.masking import signer_key
-from fluffle.sites.folder import Invitation
+from fluffle.schemas.secure_masks import signer_key
+from fluffle.site import audit_log
+from fluffle.site.setup.folder import Invitation
 from fluffle.worker.services.masker import Masker
-from fluffle.worker.site import audit
 from tests.integration.processes import PATIENCE_S, Start, verified, wait_until
-from tests.monitor.test_probes import asked
+from tests.monitor.test_health_checks import asked
 from tests.node import Node
-from tests.sites.test_site import TASK, says
+from tests.site.test_commands import TASK, says
 
 MINE, OTHER = "1" * 64, "2" * 64
 
@@ -196,5 +196,5 @@ def test_sites_that_sign_are_summed_and_one_of_them_has_a_policy(
     with closing(HelperLedger(own)) as ledger:
         assert len(ledger.unmasked()) == 9
     says("audit", "verify", folder / "audit.jsonl")
-    sent = [entry for entry in audit.read(folder / "audit.jsonl") if entry["what"] == "sending"]
+    sent = [entry for entry in audit_log.read(folder / "audit.jsonl") if entry["what"] == "sending"]
     assert len(sent) == 3

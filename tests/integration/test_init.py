@@ -18,7 +18,7 @@ from tests.integration.processes import Start, verified, wait_until
 from tests.integration.test_errors import refused
 from tests.node import Node
 from tests.notebooks import execute
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 PAGE = "docs/own-task.md"
 

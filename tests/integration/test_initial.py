@@ -19,7 +19,7 @@ from fluffle.plugins.user_code import give
 from fluffle.results.export import export
 from fluffle.runner.initial_weights import fitted, initial_weights
 from fluffle.schemas import Experiment, UserError
-from fluffle.simulation.recorded import start_over
+from fluffle.simulation.restart import start_over
 from fluffle.worker.tasks import registry as tasks
 from tests.integration.processes import Start, verified
 

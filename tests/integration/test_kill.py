@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from tests.integration.processes import Start, verified, version, wait_for_version
 
 #: tests/chaos/processes kills both as well, with Keras and among other things.

@@ -14,7 +14,7 @@ import fluffle as fl
 from tests.docs import ROOT
 from tests.integration.processes import wait_until
 from tests.integration.test_studies import EXPERIMENT, Federation, refusals, wards  # noqa: F401
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 from tests.worker.language.conftest import one_core, tiny  # noqa: F401
 
 transformers = pytest.importorskip("transformers")

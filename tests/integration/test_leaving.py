@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from tests.integration.processes import Start, verified, version, wait_for_version, wait_until
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.usefixtures("clouds"), pytest.mark.nightly]

@@ -4,8 +4,8 @@ import threading
 
 import numpy as np
 
-from fluffle.aggregator.intake import Intake
-from fluffle.aggregator.senders import Senders
+from fluffle.aggregator.message_intake import Intake
+from fluffle.aggregator.sender_permissions import Senders
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp

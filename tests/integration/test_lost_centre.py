@@ -11,7 +11,7 @@ from fluffle.broker.admin.permissions import of_resident
 from fluffle.broker.topology import Topology
 from tests.integration.processes import version, wait_until
 from tests.integration.test_studies import Federation, refusals, status, wards
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 __all__ = ["wards"]
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]

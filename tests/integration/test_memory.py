@@ -13,7 +13,7 @@ import numpy as np
 import pika
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.topology import UPDATES, Topology
 from fluffle.schemas.codec import pack
 from tests.integration.processes import Start, Started, wait_for_version, wait_until

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from tests.integration.processes import PATIENCE_S, Start, Started, verified, wait_for_version
-from tests.monitor.test_metrics import scrape
+from tests.monitor.test_prometheus import scrape
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.nightly]
 

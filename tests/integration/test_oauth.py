@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.broker.tokens import Issuer, TokenNode, all_along
-from tests.chaos.sceptic import doubts, in_queues
+from tests.chaos.independent_checker import doubts, in_queues
 from tests.integration.processes import Start, verified, wait_for_version, wait_until
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.nightly]

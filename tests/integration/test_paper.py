@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 import fluffle as fl
-from fluffle.worker.site import audit
+from fluffle.site import audit_log
 from tests.heart import expected_aucs, table_of, trained, write_study
 from tests.integration.processes import version, wait_until
 from tests.integration.test_studies import wards  # noqa: F401
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(600), pytest.mark.nightly]
 
@@ -32,7 +32,7 @@ def approve(site, study, *more):
 
 
 def sent(site):
-    log = audit.read(Path(site, "audit.jsonl"))
+    log = audit_log.read(Path(site, "audit.jsonl"))
     return [entry for entry in log if entry["what"] == "sending" and entry["type"] != "standings"]
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos import sceptic
+from tests.chaos import independent_checker
 from tests.integration.processes import Start, verified, version, wait_for_version
 from tests.node import Node
 
@@ -72,4 +72,9 @@ def test_whoever_is_killed_between_two_parts_nothing_is_lost_or_counted_twice(
             assert worker.wait() == 0, worker.output
         # Then the ledger holds, every version can be made again, and a sceptic finds no fault
         verified(start, out, "--replay", *where)
-        assert sceptic.doubts(out, journals, sceptic.in_queues(node.url, "fluffle"), False) == []
+        assert (
+            independent_checker.doubts(
+                out, journals, independent_checker.in_queues(node.url, "fluffle"), False
+            )
+            == []
+        )

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fluffle.broker import Envelope
-from fluffle.broker.admin.node import Node, find_server
+from fluffle.broker.admin.private_server import Node, find_server
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
 from tests.integration.processes import (

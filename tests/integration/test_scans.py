@@ -10,7 +10,7 @@ from tests.integration.processes import wait_until
 from tests.integration.test_paper import sent
 from tests.integration.test_studies import wards  # noqa: F401
 from tests.scans import write_site
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.nightly]
 

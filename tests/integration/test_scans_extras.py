@@ -11,12 +11,12 @@ from PIL import Image
 import fluffle as fl
 from tests.heart import table_of
 from tests.scans import AGE, IMAGE, LAYOUTS, MASK, PATIENT, write_site
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 monai = pytest.importorskip("monai")
 torch = pytest.importorskip("torch")
 
-from fluffle.worker.engines.torch.of_monai import Cumulative, reseed  # noqa: E402
+from fluffle.worker.engines.torch.monai_support import Cumulative, reseed  # noqa: E402
 
 pytestmark = pytest.mark.extras
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pika
 import pytest
 
-from fluffle.broker.admin.node import free_tcp_ports
-from fluffle.broker.rabbitmq.address import parameters_of
+from fluffle.broker.admin.private_server import free_tcp_ports
+from fluffle.broker.rabbitmq.amqp.broker_url import parameters_of
 from tests.docs import example, text_of
 from tests.node import Node
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pika
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
 from tests.integration.processes import (

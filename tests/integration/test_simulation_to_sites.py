@@ -19,11 +19,11 @@ from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Experiment, Tensors
 from fluffle.schemas.tables.aggregation import strategies
 from fluffle.schemas.tables.algorithms import OF_STRATEGY
-from fluffle.schemas.tables.steps import STEPS
+from fluffle.schemas.tables.update_steps import STEPS
 from tests.integration.processes import Start
 from tests.integration.three_sites import SITES, TASKS, TRAINING, start_site
 from tests.node import Node
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(600), pytest.mark.nightly]
 

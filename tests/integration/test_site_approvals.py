@@ -12,14 +12,14 @@ import pika
 import pytest
 
 from fluffle.broker.topology import Topology
-from fluffle.worker.site import audit
-from fluffle.worker.site.inputs import INPUTS
+from fluffle.site import audit_log
+from fluffle.site.policy.organiser_inputs import INPUTS
 from tests.browser import chromium
 from tests.integration.processes import Started, wait_until
 from tests.integration.test_earlier_release import Process, checked_out
 from tests.integration.test_studies import Federation, refusals, status
 from tests.integration.test_studies import wards as wards
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -62,7 +62,7 @@ def approve(folder: Path, study: str, site: Started, data: str = "data") -> None
 
 
 def logged(folder: Path, what: str, kind: str | None = None) -> list[dict[str, Any]]:
-    entries = audit.read(folder / "audit.jsonl")
+    entries = audit_log.read(folder / "audit.jsonl")
     return [e for e in entries if (e["what"], e.get("type")) == (what, kind)]
 
 

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 
-from fluffle.broker.admin.node import free_tcp_ports
+from fluffle.broker.admin.private_server import free_tcp_ports
 from tests.broker.tls import Certificates
 from tests.integration.processes import (
     Start,
@@ -21,7 +21,7 @@ from tests.integration.processes import (
 )
 from tests.integration.test_site_join import EXPERIMENT
 from tests.node import Node
-from tests.sites.test_site import TASK, says
+from tests.site.test_commands import TASK, says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(400), pytest.mark.nightly]
 

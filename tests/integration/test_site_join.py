@@ -9,12 +9,12 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 
-from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.site import audit
-from fluffle.worker.site.states import SiteStates
+from fluffle.site import audit_log
+from fluffle.site.service.personal_states import SiteStates
+from fluffle.worker.services.client_state_store import ClientStates
 from tests.integration.processes import Start, verified
 from tests.node import Node
-from tests.sites.test_site import TASK, says
+from tests.site.test_commands import TASK, says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -86,10 +86,10 @@ def test_a_site_joins_by_its_invitation_and_its_log_has_what_left(
     # And what the ledger has of it is what its log says has left
     shown = json.loads(says("status", out, "--json"))["run"]
     (one,) = shown["sites"]
-    sent = [e for e in audit.read(folder / "audit.jsonl") if e["what"] == "sending"]
+    sent = [e for e in audit_log.read(folder / "audit.jsonl") if e["what"] == "sending"]
     assert one["counted"] == 4
     assert len(sent) >= 4
-    assert not [e for e in audit.read(folder / "audit.jsonl") if e["what"] == "withheld"]
+    assert not [e for e in audit_log.read(folder / "audit.jsonl") if e["what"] == "withheld"]
     says("audit", "verify", folder / "audit.jsonl")
     # And after a restart, the site would find the state of its last training in its folder
     kept = SiteStates(ClientStates(folder / "clients"), shown["run_id"], "lab-1").load((5, 0))

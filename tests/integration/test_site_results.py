@@ -11,11 +11,11 @@ import pytest
 
 from fluffle.aggregator.ledger.view import opened
 from fluffle.results.export import read_weights
-from fluffle.worker.site import audit
+from fluffle.site import audit_log
 from tests.integration.processes import Start, verified, wait_until
 from tests.node import Node
-from tests.sites.test_site import says
-from tests.worker.site.wards import TASK, write_patients
+from tests.site.table_task import TASK, write_patients
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.timeout(400), pytest.mark.nightly]
 
@@ -46,7 +46,7 @@ SITES = {
 
 
 def sent(folder: Path, kind: str) -> list[dict]:
-    entries = audit.read(folder / "audit.jsonl")
+    entries = audit_log.read(folder / "audit.jsonl")
     return [e["content"] for e in entries if (e["what"], e.get("type")) == ("sending", kind)]
 
 

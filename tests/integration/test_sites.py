@@ -20,9 +20,9 @@ import numpy as np
 import pika
 import pytest
 
-from fluffle.aggregator.ledger.weights import Store
+from fluffle.aggregator.ledger.weights_store import Store
 from fluffle.broker.admin.permissions import of_resident
-from fluffle.broker.rabbitmq import envelopes
+from fluffle.broker.rabbitmq.amqp import message_properties
 from fluffle.broker.topology import EVENTS, UPDATES, Topology
 from fluffle.schemas import ClientFailed, ClientUpdate, Event, decode
 from fluffle.schemas.tensors import spec
@@ -141,7 +141,9 @@ class Shadow:
                 method, properties, body = channel.basic_get(self._queue, auto_ack=True)
                 if method is None:
                     break
-                found.append((properties.user_id, body, repr(envelopes.envelope(properties, b""))))
+                found.append(
+                    (properties.user_id, body, repr(message_properties.envelope(properties, b"")))
+                )
             channel.queue_delete(self._queue)
         return found
 

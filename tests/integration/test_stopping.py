@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from tests.forked import fluffle
 from tests.integration.processes import Start, verified, wait_for_version, wait_until
 

@@ -13,11 +13,11 @@ import pytest
 
 from fluffle.broker.admin.permissions import of_resident
 from fluffle.broker.topology import Topology
-from fluffle.worker.site import audit
+from fluffle.site import audit_log
 from tests.integration.processes import Start, Started, verified, version, wait_until
 from tests.integration.test_earlier_release import Process, checked_out
 from tests.node import Node
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -154,7 +154,7 @@ def test_a_site_refuses_another_task_until_it_has_approved_it_and_after_it_has_w
     wait_until(lambda: "the site has withdrawn the study new" in refusals("third"), lead, site)
     withdrawn = {"lab-1": {"state": "withdrawn", "reason": "consent ended"}}
     wait_until(lambda: wards.answers() == withdrawn, site)
-    log = list(audit.read(folder / "audit.jsonl"))
+    log = list(audit_log.read(folder / "audit.jsonl"))
     updates = [e for e in log if e["what"] == "sending" and e["type"] == "client-update"]
     assert status("third")["run_id"] not in {update["run_id"] for update in updates}
     assert [e["state"] for e in log if e["what"] == "decision"] == ["approved", "withdrawn"]

@@ -23,18 +23,18 @@ import pytest
 
 import fluffle as fl
 from fluffle.aggregator.ledger.view import opened
-from fluffle.aggregator.strategies.last_deltas import entry_of, last_deltas
-from fluffle.broker.admin.node import free_tcp_ports
-from fluffle.worker.site import audit
-from fluffle.worker.site.failures import Failures
-from fluffle.worker.site.studies import Studies
+from fluffle.aggregator.strategies.methods.balanced.cache_entries import entry_of, last_deltas
+from fluffle.broker.admin.private_server import free_tcp_ports
+from fluffle.site import audit_log
+from fluffle.site.studies.store import Studies
+from fluffle.site.studies.withheld_errors import Failures
 from tests.broker.tls import Certificates
 from tests.browser import chromium
 from tests.docs import ROOT, blocks, example
 from tests.integration.processes import Start, Started, verified, wait_until
 from tests.node import Node
-from tests.sites.person import Person
-from tests.sites.test_site import says
+from tests.site.page_driver import Person
+from tests.site.test_commands import says
 
 PAGE = "docs/studies.md"
 HOSPITALS = ("north", "south", "west")
@@ -190,7 +190,7 @@ def shows(output: str, containing: str) -> bool:
 
 
 def logged(site: str, what: str) -> list[dict[str, Any]]:
-    return [entry for entry in audit.read(Path(site, "audit.jsonl")) if entry["what"] == what]
+    return [entry for entry in audit_log.read(Path(site, "audit.jsonl")) if entry["what"] == what]
 
 
 def examples_of(site: str, run: str) -> set[int]:

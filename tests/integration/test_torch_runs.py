@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import fluffle as fl
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.schemas.tensors import tensors_sha256
 from tests.docs import ROOT, example
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.schemas import Assignment
 from tests.collector import Collector, Received, collecting

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from tests.integration.processes import Start, Started, verified, version, wait_for_version
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.nightly]

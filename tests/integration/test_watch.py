@@ -14,7 +14,7 @@ import pytest
 from fluffle.broker.admin.permissions import of_onlooker
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
 from fluffle.broker.topology import Topology
-from fluffle.schemas.run_status import OpenTurn, Participant, RunStatus
+from fluffle.schemas.wire.run_status import OpenTurn, Participant, RunStatus
 from tests.aggregator.scripted_sites import SiteFederation
 from tests.browser import Browser, chromium
 from tests.integration.processes import Start, Started, verified, wait_for_version, wait_until

@@ -9,7 +9,7 @@ import numpy as np
 
 from fluffle.aggregator.ledger.view import opened
 from fluffle.schemas import group
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from tests.integration.processes import Start, Started
 
 SITES = ("site-0", "site-1", "site-2")

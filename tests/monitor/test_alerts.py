@@ -16,14 +16,14 @@ import pytest
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from fluffle.aggregator.observers.status import StatusObserver
-from fluffle.aggregator.observers.troubles import PERIOD_S
+from fluffle.aggregator.observers.live_status import StatusObserver
+from fluffle.aggregator.observers.stall_signals import PERIOD_S
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.monitor.metrics import AggregatorMetrics, new_registry, tell_service
-from fluffle.monitor.standstill import why_it_waits
+from fluffle.monitor.prometheus import AggregatorMetrics, new_registry, tell_service
+from fluffle.monitor.stall_diagnosis import why_it_waits
 from fluffle.schemas import ClientFailed, Event, Experiment, UserError
 from fluffle.schemas.codec import MAX_TENSORS
 from fluffle.schemas.messages import resident_update_id

@@ -19,12 +19,12 @@ import pytest
 import yaml
 
 from fluffle.broker.embedded import EmbeddedBroker
-from fluffle.monitor.metrics import EvaluatorMetrics, WorkerMetrics, new_registry, tell_service
-from fluffle.monitor.probes import served
+from fluffle.monitor.health_checks import served
+from fluffle.monitor.prometheus import EvaluatorMetrics, WorkerMetrics, new_registry, tell_service
 from fluffle.schemas import ClientUpdate, Evaluation
 from tests.aggregator.test_service import clients
 from tests.left_out import Lack
-from tests.monitor.test_metrics import measured, naughty, scrape
+from tests.monitor.test_prometheus import measured, naughty, scrape
 from tests.node import Node
 
 ROOT = Path(__file__).parents[2]

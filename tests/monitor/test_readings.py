@@ -13,8 +13,8 @@ from typing import Any
 
 from prometheus_client import generate_latest
 
-from fluffle.monitor.live.reading import RunReading
-from fluffle.monitor.metrics import AggregatorMetrics, new_registry
+from fluffle.monitor.live.run_snapshot import RunReading
+from fluffle.monitor.prometheus import AggregatorMetrics, new_registry
 from tests.runs import write_run
 from tests.stored.commands import fluffle
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from prometheus_client import generate_latest
 
-from fluffle.monitor.live.reading import RunReading
-from fluffle.monitor.metrics import AggregatorMetrics, new_registry
-from fluffle.results.report.page import write_report
+from fluffle.monitor.live.run_snapshot import RunReading
+from fluffle.monitor.prometheus import AggregatorMetrics, new_registry
+from fluffle.report.page import write_report
 from tests.aggregator.scripted_sites import SiteFederation
 from tests.stored.commands import fluffle
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from fluffle.monitor.participation import participation_warnings
+from fluffle.monitor.participation_warnings import participation_warnings
 from fluffle.results.run_folders import read_summary
-from fluffle.schemas.studies import WITHDRAWN
+from fluffle.schemas.study.proposals import WITHDRAWN
 from tests.aggregator.scripted_sites import SiteFederation
 
 pytestmark = pytest.mark.slow

@@ -18,16 +18,16 @@ from typer.testing import CliRunner
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger import reader
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.aggregator.observers.status import StatusObserver
+from fluffle.aggregator.observers.live_status import StatusObserver
 from fluffle.aggregator.run_context import RunContext
 from fluffle.broker import Envelope
 from fluffle.commands.app import app
-from fluffle.monitor.live.onlooker import Onlooker
-from fluffle.monitor.live.reading import BARS, POINTS, REASONS, ROWS, RunReading
-from fluffle.monitor.live.runs import Runs
+from fluffle.monitor.live.broker_reader import Onlooker
+from fluffle.monitor.live.run_discovery import Runs
+from fluffle.monitor.live.run_snapshot import BARS, POINTS, REASONS, ROWS, RunReading
 from fluffle.monitor.live.server import LiveServer
 from fluffle.schemas import Evaluation, Event, Experiment, UserError
-from fluffle.schemas.run_status import LIVE, RunStatus
+from fluffle.schemas.wire.run_status import LIVE, RunStatus
 from tests.aggregator.scripted import Federation
 from tests.runs import RUN, write_run
 
@@ -186,7 +186,7 @@ def test_an_onlookers_curves_go_on_however_long_it_watches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Given an onlooker that has room for eight points
-    monkeypatch.setattr("fluffle.monitor.live.onlooker._MAX_POINTS", 8)
+    monkeypatch.setattr("fluffle.monitor.live.broker_reader._MAX_POINTS", 8)
     seen = shown(tmp_path / "run")
     onlooker = Onlooker("amqp://onlooker:word@localhost")
     # When a hundred versions are evaluated

@@ -30,7 +30,7 @@ DATA = (
     "fluffle/py.typed",
     "fluffle/results/report/page.html.j2",
     "fluffle/experiments/mnist.toml",
-    "fluffle/sites/templates/site.service",
+    "fluffle/site/setup/templates/site.service",
     "fluffle/start/keras/README.md",
     "fluffle/start/keras/experiment.toml",
     "fluffle/start/notebook/first.ipynb",

@@ -41,7 +41,7 @@ def test_private_names_of_a_library_are_used_in_one_file(name: str) -> None:
 @pytest.mark.parametrize(
     ("names", "home"),
     [
-        (r"\._impl\b|\._transport\b", "broker/rabbitmq/internals.py"),
+        (r"\._impl\b|\._transport\b", "broker/rabbitmq/amqp/pika_internals.py"),
         (r'"_message_id"|_registered_funcs|_update_client_manager', "flower/internals.py"),
         (r"import unittest|from unittest", None),
     ],

@@ -30,14 +30,14 @@ from fluffle.schemas import (
     Tensors,
     UserError,
 )
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.site.gate.gate import Gate
+from fluffle.site.service.service import ResidentService
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
-from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.service import ResidentService
 from fluffle.worker.tasks.registry import load_task
-from tests.worker.site.in_process import in_process
+from tests.site.in_process import in_process
 
 RUN = RunStamp(run_id="run", run_started=1, epoch=1)
 WEIGHTS = {"trainable/0": np.zeros(2, np.float32)}

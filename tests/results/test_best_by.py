@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import fluffle as fl
-from fluffle.results.report import tables
-from fluffle.results.report.curves import progress
-from fluffle.results.report.data import Evaluations, read_runs
+from fluffle.report import tables
+from fluffle.report.curves import progress
+from fluffle.report.run_data import Evaluations, read_runs
 from fluffle.sweeps.halving import score
 from tests.runs import write_run
 

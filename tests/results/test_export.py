@@ -17,7 +17,7 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.commands.app import app
 from fluffle.results.export import export
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.tasks.registry import TASKS
 from tests.runs import write_run
 
@@ -98,7 +98,7 @@ def test_the_confusion_matrix_beside_it_adds_up_to_the_accuracy(finished: Path) 
 def test_a_subclassed_model_has_a_confusion_matrix_too() -> None:
     import keras
 
-    from fluffle.worker.training.confusion import confusion
+    from fluffle.worker.training.confusion_matrix import confusion
 
     class Net(keras.Model):
         def __init__(self) -> None:

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 import fluffle as fl
-from fluffle.results.report import tables
-from fluffle.results.report.curves import band, by_updates
-from fluffle.results.report.data import read_runs
-from fluffle.results.report.series import series_of
+from fluffle.report import tables
+from fluffle.report.curves import band, by_updates
+from fluffle.report.run_data import read_runs
+from fluffle.report.series import series_of
 from fluffle.sweeps.results import over_seeds, rows_of, settings_in, write_rows
 from tests.methods.page import save_files
 

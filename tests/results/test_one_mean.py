@@ -5,10 +5,10 @@ import linecache
 import pytest
 
 import fluffle as fl
-from fluffle.monitor.display import progress_rows
-from fluffle.results.report.curves import band, by_time
-from fluffle.results.report.data import read_runs
-from fluffle.results.report.series import series_of
+from fluffle.monitor.terminal_display import progress_rows
+from fluffle.report.curves import band, by_time
+from fluffle.report.run_data import read_runs
+from fluffle.report.series import series_of
 from fluffle.schemas.experiment import ExperimentTable
 from fluffle.sweeps.results import over_seeds, rows_of, settings_in, write_rows
 from tests.runs import METRICS, write_run

@@ -9,10 +9,10 @@ import pytest
 from rich.console import Console
 
 import fluffle as fl
-from fluffle.monitor.display import print_summary
-from fluffle.results.report import tables
-from fluffle.results.report.curves import by_client, progress
-from fluffle.results.report.data import read_runs
+from fluffle.monitor.terminal_display import print_summary
+from fluffle.report import tables
+from fluffle.report.curves import by_client, progress
+from fluffle.report.run_data import read_runs
 from fluffle.sweeps.results import over_seeds, rows_of, settings_in, write_rows
 from tests.runs import write_run
 

@@ -15,14 +15,14 @@ import pytest
 
 import fluffle as fl
 from fluffle.plugins import user_code
+from fluffle.results.code_variants import doubt_about_tests
 from fluffle.results.export import export
-from fluffle.results.model import Places
+from fluffle.results.model_loading import Places
 from fluffle.results.prediction import predictions
-from fluffle.results.variants import doubt_about_tests
 from fluffle.schemas import Plan
 from fluffle.worker.tasks.registry import load_task
+from tests.site.test_service import experiment
 from tests.worker.files.test_encoding import ALL, INPUTS, by_pandas, patients
-from tests.worker.site.test_service import experiment
 
 TASK = """
 from functools import cached_property

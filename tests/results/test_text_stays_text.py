@@ -12,7 +12,7 @@ from markdown_it import MarkdownIt
 from matplotlib.lines import Line2D
 
 import fluffle as fl
-from fluffle.results.report.style import NotebookFigure, legend_above, save
+from fluffle.report.style import NotebookFigure, legend_above, save
 from fluffle.sweeps import results
 from tests.toy import write_toy
 

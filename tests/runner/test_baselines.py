@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 import fluffle as fl
 from fluffle.commands.app import app
-from fluffle.results.report.data import read_run
-from fluffle.results.report.tables import facts
+from fluffle.report.run_data import read_run
+from fluffle.report.tables import facts
 
 TASK = """
 import numpy as np

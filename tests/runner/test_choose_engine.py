@@ -96,9 +96,9 @@ def test_tensorflow_trains_the_models_whose_convolutions_it_computes_faster() ->
 from fluffle.worker.engines.runtime import configure
 configure(1, "jax")
 import keras, networks
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.training.keras.building import new_model
-from fluffle.worker.engines.jax.support import is_slower
+from fluffle.worker.engines.jax.support_checks import is_slower
 for name, kind in vars(networks).items():
     if isinstance(kind, type) and kind.__module__ == "networks" and kind is not networks.Made:
         task = kind(clients=2, partition=PartitionTable(), seed=1)

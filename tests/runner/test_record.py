@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fluffle.aggregator.ledger.record import read_environments
+from fluffle.aggregator.ledger.experiment_record import read_environments
 from fluffle.commands.app import app
 from fluffle.config.differences import differences, not_defaults
 from fluffle.config.experiment_file import load_experiment
 from fluffle.schemas import Experiment, UserError
-from fluffle.simulation.virtual import takes_time
+from fluffle.simulation.virtual_run import takes_time
 from tests.toy import write_toy
 
 

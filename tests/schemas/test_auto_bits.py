@@ -9,11 +9,11 @@ import pytest
 import zstandard
 
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, decode, encode, transforms
-from fluffle.schemas.model_differences import DownloadSizes, difference, put_together
-from fluffle.schemas.rounded_model import as_received, packed
 from fluffle.schemas.tensors import DTYPES, spec, tensors_sha256
-from fluffle.schemas.transforms.packing import unpack
-from fluffle.worker.services.answers import payload_bytes
+from fluffle.schemas.transforms.entropy_coding import unpack
+from fluffle.schemas.weights.model_differences import DownloadSizes, difference, put_together
+from fluffle.schemas.weights.rounded_model import as_received, packed
+from fluffle.worker.services.turn_answers import payload_bytes
 from tests.fuzz.promises import PACKED_SHAPE, check_packed
 
 pytestmark = pytest.mark.filterwarnings("error")

@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluffle.schemas import DecodeError, Experiment, UserError
-from fluffle.schemas.masking import (
+from fluffle.schemas.plan import secure_plan
+from fluffle.schemas.secure_masks import (
     SEAL,
     SEAL_BYTES,
     WORDS,
@@ -31,8 +32,7 @@ from fluffle.schemas.masking import (
     set_digest,
     unseal,
 )
-from fluffle.schemas.plan import secure_plan
-from fluffle.schemas.tables.secure import CAPACITY, SecureTable, scale_of
+from fluffle.schemas.tables.secure_aggregation import CAPACITY, SecureTable, scale_of
 from fluffle.schemas.tensors import spec
 
 GOLDEN = json.loads((Path(__file__).parent / "golden_masks" / "vectors.json").read_text())

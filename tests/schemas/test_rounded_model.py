@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, UserError, decode, encode
-from fluffle.schemas.progress import Progress
-from fluffle.schemas.rounded_model import as_received, packed, saved_bytes
 from fluffle.schemas.tensors import DTYPES, spec, tensors_sha256
-from fluffle.worker.services.answers import payload_bytes
+from fluffle.schemas.weights.rounded_model import as_received, packed, saved_bytes
+from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.worker.services.turn_answers import payload_bytes
 
 
 def model_in(bits):

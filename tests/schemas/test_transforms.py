@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
 
 from fluffle.schemas import Experiment, Tensors, UserError, transforms
-from fluffle.schemas.tables.steps import Steps, UpdateStep
+from fluffle.schemas.tables.update_steps import Steps, UpdateStep
 from fluffle.schemas.tensors import spec
 from fluffle.schemas.transforms import Draws
 

@@ -10,7 +10,7 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
 from fluffle.schemas import Experiment
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 
 #: Each client pulls a vector its own way; there is no framework.
 TASK = """

@@ -10,8 +10,8 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment
 from fluffle.simulation.resuming import resumption_of
-from fluffle.simulation.virtual import VirtualRun
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.simulation.virtual_run import VirtualRun
+from fluffle.worker.services.client_state_store import ClientStates
 
 #: Client 3 always fails. The task writes down every training. At the trainings that the file
 #: ``signals`` lists, it sends a signal to its own process.

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from fluffle.simulation.bundles import Bundles
-from fluffle.simulation.pool import Pool
+from fluffle.simulation.job_pool import Pool
 from fluffle.worker.engines.registry import make_trainer
 
 

@@ -14,9 +14,9 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay
 from fluffle.schemas import Experiment, UserError
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.tasks import registry as tasks
-from tests.aggregator.test_rollback import rollback
+from tests.aggregator.ledger.test_rollback import rollback
 from tests.docs import example
 
 #: 64 features, 10 classes: 650 weights, as those of digits.

@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 
 import fluffle as fl
+from fluffle.aggregator.ledger.checksum import SEAL
 from fluffle.aggregator.ledger.reader import LEDGER
-from fluffle.aggregator.ledger.same_run import as_begun, difference_of
-from fluffle.aggregator.ledger.seal import SEAL
-from fluffle.aggregator.strategies.stability import instability
+from fluffle.aggregator.ledger.resume_settings import as_begun, difference_of
+from fluffle.aggregator.strategies.divergence_warnings import instability
 from fluffle.commands.status import of_folder
-from fluffle.config.sources import resolve
-from fluffle.monitor.display import print_summary
-from fluffle.results.report.page import write_report
+from fluffle.config.python_arguments import resolve
+from fluffle.monitor.terminal_display import print_summary
+from fluffle.report.page import write_report
 from fluffle.schemas import Experiment
 from fluffle.simulation.checkpoints import CHECKPOINT
 from tests.docs import ROOT

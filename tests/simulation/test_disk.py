@@ -16,7 +16,7 @@ import pytest
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.schemas import Experiment
 from fluffle.simulation.checkpoints import CHECKPOINT, Checkpoint, Unusable
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from tests.simulation.stopping import TABLES, TASK, Crash, experiment, record, start
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,8 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import replay, verify
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.aggregation import strategies
-from fluffle.simulation.virtual import VirtualRun
-from fluffle.worker.engines.reuse import Trainers
+from fluffle.simulation.virtual_run import VirtualRun
+from fluffle.worker.engines.trainer_reuse import Trainers
 from fluffle.worker.tasks import registry
 from tests.toy import write_toy
 

@@ -11,9 +11,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from fluffle.executors.choice import make_executor
 from fluffle.executors.errors import Broken
-from fluffle.executors.parcels import Commons, pack
+from fluffle.executors.factory import make_executor
+from fluffle.executors.pickling import Commons, pack
 from fluffle.executors.shared_memory import SharedMemory
 
 

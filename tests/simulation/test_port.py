@@ -10,7 +10,7 @@ import fluffle as fl
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from tests.simulation.pull import TASK, simulate
 
 

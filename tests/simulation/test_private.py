@@ -12,10 +12,10 @@ from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay
-from fluffle.results.report import figures, tables
-from fluffle.results.report.data import read_runs
+from fluffle.report import figures, tables
+from fluffle.report.run_data import read_runs
 from fluffle.schemas import Experiment
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.tasks import registry as tasks
 from tests.toy import write_toy
 

@@ -17,12 +17,12 @@ from zipfile import ZipFile
 import pytest
 
 import fluffle as fl
-from fluffle.aggregator.ledger.leftovers import RECORDED
+from fluffle.aggregator.ledger.orphan_files import RECORDED
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.verify import verify
 from fluffle.base.toml_text import to_toml
+from fluffle.simulation.checkpoint_schedule import EVERY
 from fluffle.simulation.checkpoints import CHECKPOINT
-from fluffle.simulation.schedule import EVERY
 from tests.simulation.stopping import TABLES, TASK, experiment, record, start, trained
 
 IN_FLIGHT = TABLES["participation"]["concurrency"]
@@ -55,7 +55,7 @@ def command(signals: dict[int, int], versions: int, **environment: str) -> Calla
 
 @pytest.mark.slow
 def test_a_run_in_8_bits_continues_exactly(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fluffle.schemas.rounded_model._LEAST_VALUES", 1)
+    monkeypatch.setattr("fluffle.schemas.weights.rounded_model._LEAST_VALUES", 1)
     whole = run("whole", versions=6, bits=8)
     run("parts", versions=3, bits=8)
     assert record(run("parts", versions=6, bits=8).folder) == record(whole.folder)

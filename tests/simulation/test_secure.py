@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluffle.aggregator.ledger.facts.privacy import epsilon
+from fluffle.aggregator.ledger.facts.epsilon import epsilon
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.run_context import RunContext
@@ -20,7 +20,7 @@ from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay
 from fluffle.helper.ledger import HelperLedger
 from fluffle.schemas import Experiment, Tensors, UserError
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.tasks import registry as tasks
 
 TASK = """

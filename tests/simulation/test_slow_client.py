@@ -9,8 +9,8 @@ import pytest
 from rich.console import Console
 
 import fluffle as fl
-from fluffle.aggregator.ledger.facts.imbalance import Imbalance
-from fluffle.monitor.display import print_summary
+from fluffle.aggregator.ledger.facts.weight_imbalance import Imbalance
+from fluffle.monitor.terminal_display import print_summary
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
 from fluffle.aggregator.ledger.facts.version_sizes import version_sizes
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.ledger.writer import Ledger
-from fluffle.monitor.display import print_summary
-from fluffle.results.report.data import read_runs
-from fluffle.results.report.page import write_report
-from fluffle.results.report.tables import facts
+from fluffle.monitor.terminal_display import print_summary
+from fluffle.report.page import write_report
+from fluffle.report.run_data import read_runs
+from fluffle.report.tables import facts
 from fluffle.schemas import Experiment
 from tests.simulation.test_defaults import Heights, simulate
 from tests.stored.commands import fluffle

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.results.report.data import read_runs
+from fluffle.report.run_data import read_runs
 from tests.simulation.pull import simulate
 
 #: Five clients, each of a speed of its own; R = 3.

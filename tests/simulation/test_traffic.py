@@ -16,10 +16,10 @@ from fluffle.aggregator.ledger import view
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.run_context import RunContext
-from fluffle.results.report.data import read_run
-from fluffle.results.report.tables import facts
+from fluffle.report.run_data import read_run
+from fluffle.report.tables import facts
 from fluffle.schemas import Experiment
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.tasks import registry as tasks
 
 TASK = """

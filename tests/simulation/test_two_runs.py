@@ -12,8 +12,8 @@ from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.run_context import RunContext
 from fluffle.results.export import read_weights
 from fluffle.schemas import Experiment, Plan
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.tasks.registry import load_task
 
 CODE = """

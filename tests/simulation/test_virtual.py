@@ -12,11 +12,11 @@ import pytest
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.verify import verify
-from fluffle.monitor.display import Display
+from fluffle.monitor.terminal_display import Display
 from fluffle.runner.placement import Placement
 from fluffle.runner.services import run_here
 from fluffle.schemas import Experiment, UserError
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.tasks import registry as tasks
 from tests.toy import write_toy
 

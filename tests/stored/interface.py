@@ -181,7 +181,7 @@ def keys():
 
 def metrics(run_folder):
     """The Prometheus metrics, with their types, of a worker, an evaluator and this run."""
-    from fluffle.monitor import metrics as made
+    from fluffle.monitor import prometheus as made
 
     registry = made.new_registry()
     made.tell_service(registry, "aggregator", "fluffle")

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.monitor.live.runs import Runs
-from fluffle.results.report.data import read_runs
+from fluffle.monitor.live.run_discovery import Runs
+from fluffle.report.run_data import read_runs
 from fluffle.schemas import Experiment
 from fluffle.sweeps.results import run_folders
 from tests.stored.commands import HERE, asked, fluffle, unpack

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import fluffle as fl
+from fluffle.organiser.studies.proposals import study_of
 from fluffle.simulation.checkpoints import Checkpoint, Unusable
-from fluffle.sites.proposals import study_of
 from tests.stored.checks import check_continues, check_read, expected_of
 from tests.stored.commands import asked, fluffle, unpack, versions
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import fluffle as fl
-from fluffle.worker.data.context import reading
+from fluffle.worker.data.reading_context import reading
 from tests.stored.commands import asked
 
 RELEASE = "701c6068"

@@ -8,13 +8,13 @@ import pytest
 
 from fluffle import Range
 from fluffle.broker import Envelope
-from fluffle.config.sources import document_of, resolve
+from fluffle.config.python_arguments import document_of, resolve
+from fluffle.organiser.statistics.requests import request_for
+from fluffle.organiser.studies.run_series import proposals_of
 from fluffle.schemas import UserError
-from fluffle.schemas.studies import Proposal
-from fluffle.sites.series import proposals_of
-from fluffle.sites.survey import request_for
+from fluffle.schemas.study.proposals import Proposal
+from fluffle.site.policy.rules import SitePolicy
 from fluffle.sweeps.as_study import study_of_sweep
-from fluffle.worker.site.policy import SitePolicy
 from tests.heart import EXAMPLE, write_study
 
 #: The first two lists have the keys' defaults.

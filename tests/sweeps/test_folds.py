@@ -9,7 +9,7 @@ import pytest
 import fluffle as fl
 from fluffle.schemas import UserError
 from tests.heart import SIMULATED, expected_aucs, table_of, write_study
-from tests.sites.test_site import says
+from tests.site.test_commands import says
 
 pytestmark = pytest.mark.slow
 

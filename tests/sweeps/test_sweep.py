@@ -25,11 +25,11 @@ import fluffle as fl
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.commands.app import app
 from fluffle.commands.sweep import cases_of, grid_values
-from fluffle.results.report.costs import reached, spent
-from fluffle.results.report.data import read_run
+from fluffle.report.costs import reached, spent
+from fluffle.report.run_data import read_run
 from fluffle.sweeps import results
 from fluffle.sweeps.plan import PLAN, load_plan
-from fluffle.sweeps.standings import has_ended, status_of
+from fluffle.sweeps.run_statuses import has_ended, status_of
 from fluffle.sweeps.sweep import Sweep
 from tests.docs import extension
 from tests.toy import TABLES, TASK, write_toy
@@ -370,11 +370,11 @@ def test_settings_with_names_have_them_in_tables_figures_and_folders(toy: Path) 
 
 @pytest.mark.slow
 def test_separate_runs_get_names_in_their_order(toy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from fluffle.results.report import figures
+    from fluffle.report import figures
 
     # Each figure takes long to draw.
     two = [picture for picture in figures.PICTURES if picture.name in ("timeline", "staleness")]
-    monkeypatch.setattr("fluffle.results.report.page.PICTURES", two)
+    monkeypatch.setattr("fluffle.report.page.PICTURES", two)
     sweep(toy, {"quorum": [2, 3]}, seeds=1)
     named = ["--name", "Few", "--name", "More"]
     table = CliRunner().invoke(app, ["results", "s", "--columns", "loss", *named])

@@ -16,7 +16,7 @@ import numpy as np
 
 from fluffle import After, Algorithm, Examples, Task
 from fluffle.aggregator.run_context import RunContext
-from fluffle.monitor.display import Display
+from fluffle.monitor.terminal_display import Display
 from fluffle.plugins import user_code
 from fluffle.runner.placement import Placement
 from fluffle.runner.services import run_here

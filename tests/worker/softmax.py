@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Plan
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.training.seeds import Purpose, Streams
 
 Floats = NDArray[np.float64]

@@ -25,7 +25,7 @@ from fluffle.schemas.codec import decode, encode
 from fluffle.schemas.tensors import spec, tensors_sha256
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.engines.tensorflow.trainer import Trainer, TrainingResult
-from fluffle.worker.services.answers import delta
+from fluffle.worker.services.turn_answers import delta
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.keras.saving import keras_model, save

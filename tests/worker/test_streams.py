@@ -11,9 +11,9 @@ from typing import Any, get_args
 import numpy as np
 import pytest
 
-from fluffle.aggregator.ledger.archive import Place, read_kept
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.aggregator.ledger.weights import Store
+from fluffle.aggregator.ledger.update_archive import Place, read_kept
+from fluffle.aggregator.ledger.weights_store import Store
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.aggregator.strategies.base import model_of
@@ -21,12 +21,12 @@ from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.plugins.user_code import load_module
 from fluffle.schemas import ClientUpdate, Experiment, Plan, RunStamp, Tensors, decode, transforms
 from fluffle.schemas.tensors import spec
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
+from fluffle.site.gate.gate import Gate
+from fluffle.site.service.service import ResidentService
 from fluffle.worker.devices import Devices
-from fluffle.worker.services.answers import outgoing
+from fluffle.worker.services.turn_answers import outgoing
 from fluffle.worker.services.worker import WorkerService
-from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.service import ResidentService
 from fluffle.worker.tasks import registry as tasks
 from fluffle.worker.training.seeds import Purpose, Streams
 from tests.worker.sharing import shared

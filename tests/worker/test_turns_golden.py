@@ -22,7 +22,7 @@ from keras import layers
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors
 from fluffle.schemas.tables.algorithms import ALGORITHMS, OF_STRATEGY
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job

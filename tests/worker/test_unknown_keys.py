@@ -10,7 +10,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp, encode
 from fluffle.schemas.codec import pack, unpack
-from fluffle.worker.services.incoming import tell_no_model
+from fluffle.worker.services.model_receiver import tell_no_model
 
 
 def of_a_later_release() -> Envelope:

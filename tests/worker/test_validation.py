@@ -9,9 +9,9 @@ import pytest
 from numpy.typing import NDArray
 
 from fluffle.schemas import Experiment, Plan
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.partitions import held_out
-from fluffle.worker.data.structure import Examples
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job, Scope

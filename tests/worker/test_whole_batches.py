@@ -13,7 +13,7 @@ import keras
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job, Scope

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.criterion import NAMED
-from fluffle.worker.checks.model_warnings import log
-from fluffle.worker.data.structure import count_of, labels_of
+from fluffle.schemas.metrics.criterion import NAMED
+from fluffle.worker.checks.logger import log
+from fluffle.worker.data.nested_arrays import count_of, labels_of
 from fluffle.worker.tasks.task import Task, examples_of
 
 Array = NDArray[Any]

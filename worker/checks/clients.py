@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 
 from fluffle.schemas import Experiment
-from fluffle.worker.data.structure import count_of
-from fluffle.worker.tasks.by_client import ByClient
+from fluffle.worker.data.nested_arrays import count_of
+from fluffle.worker.tasks.per_client_metrics import ByClient
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of
-from fluffle.worker.tasks.usable import first_usable_client
+from fluffle.worker.tasks.usable_client import first_usable_client
 
 
 def check_clients(task: Task, experiment: Experiment) -> None:

@@ -10,15 +10,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.base.sizes import MB
-from fluffle.worker.aliases import Nested
 from fluffle.worker.checks.labels import is_of_numbers, kind_of, last_layer
-from fluffle.worker.checks.model_warnings import log
-from fluffle.worker.data.structure import are_measured, is_structured, labels_of
+from fluffle.worker.checks.logger import log
+from fluffle.worker.data.nested_arrays import are_measured, is_structured, labels_of
 from fluffle.worker.keras_internals import function_of, layers_of
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.keras.losses import loss_of
-from fluffle.worker.tasks.keras.weighting import weights_of
+from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.type_aliases import Nested
 
 if TYPE_CHECKING:
     import keras

@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.alignment import TRAINING, description_of
-from fluffle.worker.data.comparison import compare
+from fluffle.worker.data.column_summaries import summarised
+from fluffle.worker.data.description_diff import compare
 from fluffle.worker.data.groups import count_common
-from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.data.structure import Examples, are_measured, count_of, labels_of
-from fluffle.worker.data.summaries import summarised
-from fluffle.worker.files.understood import several, shortened, some
+from fluffle.worker.data.nested_arrays import Examples, are_measured, count_of, labels_of
+from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.files.reading_summary import several, shortened, some
 from fluffle.worker.tasks.task import StreamedTask, Task, classes_of
 
 #: More whole numbers without names may be counts or tokens.

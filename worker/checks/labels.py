@@ -14,13 +14,13 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import LossOrMetric
 from fluffle.worker.checks.missing_values import example_with, pieces
-from fluffle.worker.data.frames import column_names, columns_of_words
-from fluffle.worker.data.structure import Examples, is_structured, named_leaves
+from fluffle.worker.data.data_frames import column_names, columns_of_words
+from fluffle.worker.data.nested_arrays import Examples, is_structured, named_leaves
 from fluffle.worker.keras_internals import producer_of
 from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.type_aliases import LossOrMetric
 
 if TYPE_CHECKING:
     import keras

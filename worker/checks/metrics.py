@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.criterion import NAMED, Criterion
-from fluffle.schemas.fields import MAX_METRICS
 from fluffle.schemas.messages import VALIDATION
-from fluffle.worker.checks.model_warnings import log
-from fluffle.worker.data.structure import labels_of
+from fluffle.schemas.metrics.criterion import NAMED, Criterion
+from fluffle.schemas.wire.field_types import MAX_METRICS
+from fluffle.worker.checks.logger import log
+from fluffle.worker.data.nested_arrays import labels_of
 from fluffle.worker.tasks.keras.losses import named_accuracy
 from fluffle.worker.tasks.task import Task, examples_of
 

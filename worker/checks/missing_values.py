@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 from fluffle.plugins import user_code
 from fluffle.schemas import UserError
 from fluffle.schemas.tensors import is_float
-from fluffle.worker.aliases import Leaf, Nested, Tensor
-from fluffle.worker.data.declared import names_of
-from fluffle.worker.data.structure import mapped, named_leaves
+from fluffle.worker.data.declared_classes import names_of
+from fluffle.worker.data.nested_arrays import mapped, named_leaves
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.type_aliases import Leaf, Nested, Tensor
 
 if TYPE_CHECKING:
     import keras

@@ -9,13 +9,8 @@ from dataclasses import replace
 import numpy as np
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Leaf, Nested
 from fluffle.worker.data import earlier
-from fluffle.worker.data.comparison import compare, refuse
-from fluffle.worker.data.context import check_may_learn
-from fluffle.worker.data.declared import columns_of, in_classes, in_columns, renumbered
-from fluffle.worker.data.description import Described, Description, described
-from fluffle.worker.data.frames import (
+from fluffle.worker.data.data_frames import (
     as_float32,
     column_names,
     columns_at,
@@ -23,9 +18,14 @@ from fluffle.worker.data.frames import (
     matching_places,
     numeric,
 )
-from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.declared_classes import columns_of, in_classes, in_columns, renumbered
+from fluffle.worker.data.description import Described, Description, described
+from fluffle.worker.data.description_diff import compare, refuse
+from fluffle.worker.data.nested_arrays import Examples, is_structured, leaves, mapped, named_leaves
 from fluffle.worker.data.raw_table import Encoded
-from fluffle.worker.data.structure import Examples, is_structured, leaves, mapped, named_leaves
+from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reading_context import check_may_learn
+from fluffle.worker.type_aliases import Leaf, Nested
 
 _log = logging.getLogger(__name__)
 

@@ -13,33 +13,33 @@ from numpy.typing import ArrayLike, NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.schemas.encoding import Encoding, TableFormat
+from fluffle.schemas.metadata.table_encoding import Encoding, TableFormat
 from fluffle.worker.data.alignment import description_of, joined_description
-from fluffle.worker.data.batches import are_batches
-from fluffle.worker.data.context import check_may_learn, only_validates
-from fluffle.worker.data.declared import columns_of, in_columns
-from fluffle.worker.data.description import Description, Division, checksum_of, described
-from fluffle.worker.data.file_cells import FileCells
-from fluffle.worker.data.folds import Fold, fold_of
-from fluffle.worker.data.frames import (
+from fluffle.worker.data.batched_sources import are_batches
+from fluffle.worker.data.column_summaries import doubts_about_clients
+from fluffle.worker.data.data_frames import (
     as_array,
     column_names,
     columns_at,
     differences,
     matching_places,
 )
+from fluffle.worker.data.declared_classes import columns_of, in_columns
+from fluffle.worker.data.description import Description, Division, checksum_of, described
+from fluffle.worker.data.file_cells import FileCells
+from fluffle.worker.data.folds import Fold, fold_of
 from fluffle.worker.data.groups import (
     are_same,
     doubts_about_sharing,
     doubts_about_size,
     within_clients,
 )
-from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reading_context import check_may_learn, only_validates
 from fluffle.worker.data.splits import Mask, Split
-from fluffle.worker.data.structure import Examples
-from fluffle.worker.data.summaries import doubts_about_clients
-from fluffle.worker.data.times import as_times, doubts_about_times
+from fluffle.worker.data.timestamps import as_times, doubts_about_times
 
 #: An array with pictures has at least this number of axes.
 _OF_PICTURE = 3

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from fluffle.plugins.registry import PARTITION, guarded
 from fluffle.schemas import UserError
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 
 
 class Partition(Protocol):

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.encoding import ColumnSummary, Encoding, TableFormat
-from fluffle.worker.aliases import Nested
+from fluffle.schemas.metadata.table_encoding import ColumnSummary, Encoding, TableFormat
 from fluffle.worker.data.file_cells import FileCells
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.raw_table import Encoded, RawTable
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.type_aliases import Nested
 
 
 class Division(NamedTuple):

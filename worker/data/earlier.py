@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from fluffle.worker.aliases import Nested
 from fluffle.worker.data.description import Description
-from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.nested_arrays import leaves
+from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.spellings import ClassOrder, in_class_order
-from fluffle.worker.data.structure import leaves
+from fluffle.worker.type_aliases import Nested
 
 
 def of_arrays(x: Nested, y: Nested) -> Description:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.encoding import Encoding
+from fluffle.schemas.metadata.table_encoding import Encoding
 
 
 @dataclass(frozen=True, eq=False)

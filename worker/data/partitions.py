@@ -19,10 +19,10 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.tables.data import PartitionTable
-from fluffle.worker.aliases import Nested
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.data.custom_partition import custom_partition
-from fluffle.worker.data.structure import are_measured, count_of, labels_of
+from fluffle.worker.data.nested_arrays import are_measured, count_of, labels_of
+from fluffle.worker.type_aliases import Nested
 
 _log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.schemas.encoding import Argument, ColumnEncoding, Encoding
+from fluffle.schemas.metadata.table_encoding import Argument, ColumnEncoding, Encoding
 from fluffle.worker.data.spellings import categories_of, places_among
 
 #: The largest number of values that the categories of a table may become: 2 GiB.

@@ -13,13 +13,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Nested
-from fluffle.worker.data.context import is_at_site
 from fluffle.worker.data.description import Description, Division
 from fluffle.worker.data.groups import numbered_groups, own_name
+from fluffle.worker.data.nested_arrays import are_measured, count_of, labels_of
 from fluffle.worker.data.partitions import held_out, some_of_each
-from fluffle.worker.data.readings import has_earlier_splits
-from fluffle.worker.data.structure import are_measured, count_of, labels_of
+from fluffle.worker.data.reading_context import is_at_site
+from fluffle.worker.data.stored_readings import has_earlier_splits
+from fluffle.worker.type_aliases import Nested
 
 Mask = NDArray[np.bool_]
 Array = NDArray[Any]

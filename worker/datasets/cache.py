@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 from filelock import FileLock
 
-from fluffle.base.durable import sync
+from fluffle.base.durable_files import sync
 from fluffle.schemas import UserError
 from fluffle.worker.datasets.recipe import (
     FIELDS,

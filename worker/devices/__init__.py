@@ -6,7 +6,7 @@ the device's times to its virtual clock, without waiting. A worker with the real
 as the device would need. Simulations and workers use the same code.
 """
 
-from fluffle.worker.devices.attack import attack_of
+from fluffle.worker.devices.byzantine_attacks import attack_of
 from fluffle.worker.devices.devices import DeviceOutcome, Devices, LostAt, pause_s
 
 __all__ = ["DeviceOutcome", "Devices", "LostAt", "attack_of", "pause_s"]

@@ -13,7 +13,7 @@ import numpy as np
 
 from fluffle.schemas.tables.device_tables import Row, rows_of
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.worker.devices.draws import generator
+from fluffle.worker.devices.random_numbers import generator
 
 #: A function (client, seconds since the run began) that returns the next time when the client is
 #: available.

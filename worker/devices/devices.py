@@ -15,7 +15,7 @@ from fluffle.schemas import Plan
 from fluffle.schemas.tables.device_tables import rows_of
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.worker.devices.availability import next_start
-from fluffle.worker.devices.draws import generator
+from fluffle.worker.devices.random_numbers import generator
 
 LostAt = Literal["before_training", "after_training", "upload"]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.checks.logger import log
 from fluffle.worker.engines.registry import TORCH, engine_for
 from fluffle.worker.tasks.registry import load_task
 

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from weakref import WeakKeyDictionary
 
 from fluffle.base.sizes import MIB
+from fluffle.worker.engines.gpu_discovery import total_bytes
 from fluffle.worker.engines.gpu_records import Records
-from fluffle.worker.engines.gpus import total_bytes
 
 #: On a GPU of 16 GB, the rest is 1 GB each for ten workers, an evaluator and a trial of XLA.
 _SHARE = 0.25

@@ -18,7 +18,7 @@ from filelock import FileLock, Timeout
 
 from fluffle.base.logs import WarnOnce
 from fluffle.worker.datasets.cache import state_folder
-from fluffle.worker.engines.gpus import gpus
+from fluffle.worker.engines.gpu_discovery import gpus
 
 _warn = WarnOnce(logging.getLogger(__name__))
 

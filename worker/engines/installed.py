@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from importlib.machinery import PathFinder
 
-from fluffle.base.invocation import to_install
+from fluffle.base.command_lines import to_install
 from fluffle.schemas import UserError
 
 

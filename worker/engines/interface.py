@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from fluffle.base.invocation import to_install
+from fluffle.base.command_lines import to_install
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import DEFAULT_ENGINE, ENGINES_WITH_LANES
 from fluffle.worker.engines.model_files import TRAINED
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fluffle.schemas import Experiment, Plan, Tensors
-    from fluffle.schemas.provenance import Trial
+    from fluffle.schemas.metadata.provenance import Trial
     from fluffle.worker.tasks.task import Task
 
 #: The environment variable that names the engine. Processes need this variable if they start before

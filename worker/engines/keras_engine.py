@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fluffle.plugins.user_code import HERE
 from fluffle.schemas import Plan, Tensors
-from fluffle.schemas.provenance import Trial
+from fluffle.schemas.metadata.provenance import Trial
 from fluffle.worker.engines.interface import Engine, of_other_framework
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
@@ -29,7 +29,7 @@ class KerasEngine(Engine):
     def trial(self, plan: Plan) -> Trial | None:
         if not plan.task.name.startswith(f"{HERE}:"):  # the text of a file has its constants
             return None
-        from fluffle.worker.engines.keras_trial import trial_of
+        from fluffle.worker.engines.keras_fingerprint import trial_of
 
         try:
             return trial_of(load_task(plan), self.gpu_name() or "cpu")
@@ -56,7 +56,7 @@ class KerasEngine(Engine):
     def confusion(
         self, model: keras.Model, plan: Plan, weights: Tensors
     ) -> NDArray[np.int64] | None:
-        from fluffle.worker.training.confusion import confusion
+        from fluffle.worker.training.confusion_matrix import confusion
 
         return confusion(model, plan)
 
@@ -69,6 +69,6 @@ class KerasEngine(Engine):
     def initial(self, plan: Plan, path: Path) -> InitialWeights:
         if path.suffix != self.suffix:
             raise of_other_framework(plan, path, "a .keras or .npz file")
-        from fluffle.worker.training.keras.transfer import transfer
+        from fluffle.worker.training.keras.weight_loading import transfer
 
         return transfer(plan, path)

@@ -7,7 +7,7 @@ import numpy as np
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.structure import mapped
+from fluffle.worker.data.nested_arrays import mapped
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.keras.losses import loss_of, metrics_of, metrics_over_all
 from fluffle.worker.tasks.task import Task, examples_of

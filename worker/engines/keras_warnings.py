@@ -9,12 +9,12 @@ from fluffle.base.sizes import MB, human_bytes
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.tensors import DTYPES
-from fluffle.worker.aliases import Variable
-from fluffle.worker.checks.model_warnings import log
+from fluffle.worker.checks.logger import log
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.keras_internals import layers_of, trainable_when_built
 from fluffle.worker.tasks.keras.losses import loss_of
 from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.type_aliases import Variable
 
 if TYPE_CHECKING:
     import keras

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fluffle.worker.engines.gpus import cuda_of_driver
+from fluffle.worker.engines.gpu_discovery import cuda_of_driver
 
 #: For each major version of CUDA, the oldest driver, from NVIDIA's "Minor Version Compatibility".
 OLDEST_DRIVERS = {12: 525, 13: 580}

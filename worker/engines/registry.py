@@ -12,12 +12,12 @@ import os
 from fluffle.schemas import Plan, UserError
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.worker.engines.arrays.engine import ArrayEngine
-from fluffle.worker.engines.hardware import use_device
+from fluffle.worker.engines.device_choice import use_device
 from fluffle.worker.engines.interface import ENGINE, Engine
 from fluffle.worker.engines.jax.engine import JaxEngine
 from fluffle.worker.engines.tensorflow.engine import TensorFlowEngine
 from fluffle.worker.engines.torch.engine import TorchEngine
-from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.registry import class_in_file, load_task
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.tasks.torch.task import TorchTask

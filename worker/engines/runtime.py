@@ -21,12 +21,12 @@ from fluffle.base.sizes import MIB
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
 from fluffle.worker.engines import onednn
-from fluffle.worker.engines.hardware import say_device
+from fluffle.worker.engines.device_choice import say_device
 from fluffle.worker.engines.installed import NotInstalled
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.lean_import import lean
 from fluffle.worker.engines.registry import DEFAULT, ENGINES, expected_engine
-from fluffle.worker.engines.start_messages import log_level, quiet_stderr
+from fluffle.worker.engines.tensorflow_log_filter import log_level, quiet_stderr
 
 #: The numbers of two ``mallopt`` parameters: the free memory to keep, and the smallest block with
 #: its own mapping.

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fluffle.schemas.provenance import FIRST_RELEASE
-from fluffle.worker.data.readings import release_in_use
-from fluffle.worker.files.folders import inside
+from fluffle.schemas.metadata.provenance import FIRST_RELEASE
+from fluffle.worker.data.stored_readings import release_in_use
+from fluffle.worker.files.folder_listing import inside
 
 _FIRST_PICTURES = ("*.png", "*.jpg", "*.jpeg", "*.bmp", "*.gif", "*.webp")
 _FIRST_TABLES = {"read_csv": (".csv", ".tsv"), "read_parquet": (".parquet",)}

@@ -11,23 +11,23 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.mapping import TableMapping
+from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn, features_of, group_of, has_files
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.context import check_may_learn, is_at_site, lacks_files
 from fluffle.worker.data.file_cells import FileCells
-from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
-from fluffle.worker.files.folders import stem_of
-from fluffle.worker.files.made_up import made_up_values
-from fluffle.worker.files.mapping_file import read_mapping
-from fluffle.worker.files.study_fit import study_fit
-from fluffle.worker.files.table_source import tables_in
-from fluffle.worker.files.understood import line, several
+from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reading_context import check_may_learn, is_at_site, lacks_files
+from fluffle.worker.files.folder_listing import stem_of
+from fluffle.worker.files.reading_summary import line, several
+from fluffle.worker.files.study_columns.mapping_file import read_mapping
+from fluffle.worker.files.study_columns.synthetic_rows import made_up_values
+from fluffle.worker.files.study_data import study_fit
+from fluffle.worker.files.table_parsing.source_files import tables_in
 
 if TYPE_CHECKING:
-    from fluffle.worker.files.fit import Fit
+    from fluffle.worker.files.study_columns.column_matching import Fit
 
 
 class StudyTable:

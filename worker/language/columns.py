@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.files.sheets import same_name
+from fluffle.worker.files.table_formats.sheet import same_name
 from fluffle.worker.language.chats import Chat, as_list, chat_of, has_messages, is_answer
-from fluffle.worker.language.rows import Rows
+from fluffle.worker.language.text_files import Rows
 
 #: The columns that need no argument.
 _MESSAGES = ("messages", "conversations", "conversation")

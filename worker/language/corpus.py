@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.declared import numbered
+from fluffle.worker.data.declared_classes import numbered
 from fluffle.worker.data.partitions import some_of_each
-from fluffle.worker.files.understood import line, numbers_of, several
-from fluffle.worker.language import tokens
+from fluffle.worker.files.reading_summary import line, numbers_of, several
+from fluffle.worker.language import tokenisation
 from fluffle.worker.language.columns import (
     ChatColumns,
     Columns,
@@ -28,8 +28,8 @@ from fluffle.worker.language.columns import (
     tools_at,
 )
 from fluffle.worker.language.labels import in_order_of
-from fluffle.worker.language.rows import Rows
-from fluffle.worker.language.tokens import Tokens
+from fluffle.worker.language.text_files import Rows
+from fluffle.worker.language.tokenisation import Tokens
 
 #: The key under which an item has its class or its category.
 GROUP = "group"
@@ -138,12 +138,12 @@ class Reader:
         """Yields the examples of a row, and counts what is cut or left out."""
         text = text_at(rows, row, self.columns.text) if self.columns.text else ""
         if text and self.columns.label:
-            one, is_cut = tokens.to_classify(self.tokenizer, text, self.max_length)
+            one, is_cut = tokenisation.to_classify(self.tokenizer, text, self.max_length)
             counts["cut"] += is_cut
             yield one
             return
         if self.columns.text:
-            whole = [tokens.of_text(self.tokenizer, text)] if text else []
+            whole = [tokenisation.of_text(self.tokenizer, text)] if text else []
         else:
             whole = self._of_chat(rows, row, counts)
         counts["empty"] += not whole
@@ -159,7 +159,7 @@ class Reader:
         chat = chat_at(rows, row, self.columns, self.beside.system)
         tools = tools_at(rows, row, self.beside.tools)
         try:
-            found, openings = tokens.of_chat(self.tokenizer, chat, tools)
+            found, openings = tokenisation.of_chat(self.tokenizer, chat, tools)
         except UserError as error:
             raise rows.refusal(row, str(error)) from error
         counts.update(_LACKS + opening for opening in openings)

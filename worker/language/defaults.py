@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from fluffle.schemas.tables.data import TaskTable
+from fluffle.schemas.tables.task_and_partition import TaskTable
 
 _BATCH = 8
 #: The examples that go through the model at once.

@@ -17,7 +17,7 @@ from typing import Any
 
 from fluffle.base.syntax import parsing
 from fluffle.plugins.code_files import comments_on
-from fluffle.worker.language.base import Base
+from fluffle.worker.language.pretrained_model import Base
 from fluffle.worker.tasks.torch.description import described, is_module
 
 ARGUMENTS = "# language_task: "

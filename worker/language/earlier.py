@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from fluffle.worker.data.readings import inputs_before, time_started
+from fluffle.worker.data.stored_readings import inputs_before, time_started
 
 #: What a run's description calls a language task's inputs, now and in release 0.4.0.
 INPUTS = "tokens"

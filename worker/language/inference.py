@@ -10,13 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.language import tokens
-from fluffle.worker.language.base import padding_of, positions_of
+from fluffle.worker.language import tokenisation
 from fluffle.worker.language.chats import Chat
 from fluffle.worker.language.columns import check_columns, is_chat, text_at
 from fluffle.worker.language.loss import classifier_inputs, inputs_of
-from fluffle.worker.language.rows import SUFFIXES, rows_of
+from fluffle.worker.language.pretrained_model import padding_of, positions_of
 from fluffle.worker.language.task import Material
+from fluffle.worker.language.text_files import SUFFIXES, rows_of
 
 #: The number of texts that a classifier gets at once.
 _BATCH = 16
@@ -63,7 +63,9 @@ def _answer(model: Any, tokenizer: Any, prompt: Chat | str, options: dict[str, A
 
     options = dict(options)
     variables = options.pop("chat_template_kwargs", {})
-    ids = torch.tensor([tokens.prompt_ids(tokenizer, prompt, **variables)], device=model.device)
+    ids = torch.tensor(
+        [tokenisation.prompt_ids(tokenizer, prompt, **variables)], device=model.device
+    )
     length = ids.shape[1]
     positions = positions_of(model.config)
     if length >= positions:
@@ -72,7 +74,7 @@ def _answer(model: Any, tokenizer: Any, prompt: Chat | str, options: dict[str, A
     usual = {
         "do_sample": False,
         "num_return_sequences": 1,
-        "eos_token_id": sorted({*declared, *tokens.end_tokens(tokenizer)}),
+        "eos_token_id": sorted({*declared, *tokenisation.end_tokens(tokenizer)}),
         "pad_token_id": padding_of(tokenizer),
     }
     room = {"max_new_tokens": min(options["max_new_tokens"], positions - length)}
@@ -90,7 +92,7 @@ def classified(model: Any, material: Material, given: Any) -> NDArray[np.float32
 
     tokenizer = material.tokenizer
     length = material.max_length
-    texts = [tokens.to_classify(tokenizer, one, length)[0] for one in _texts(material, given)]
+    texts = [tokenisation.to_classify(tokenizer, one, length)[0] for one in _texts(material, given)]
     model = _placed(model)
     logits = []
     with torch.no_grad():

@@ -7,7 +7,7 @@ from typing import Any
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.data.declared import labels_in
+from fluffle.worker.data.declared_classes import labels_in
 
 
 def in_order_of(own: Sequence[str], labels: Collection[str]) -> list[str] | None:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from fluffle.worker.language.earlier import is_earlier_run
-from fluffle.worker.language.tokens import Tokens
+from fluffle.worker.language.tokenisation import Tokens
 
 #: The target that PyTorch's cross-entropy leaves out.
 _IGNORED = -100

@@ -17,16 +17,15 @@ from weakref import WeakKeyDictionary
 
 from numpy.typing import NDArray
 
-from fluffle.base.invocation import to_install
-from fluffle.base.own_frames import OWN_MODULE
+from fluffle.base.command_lines import to_install
+from fluffle.base.user_frames import OWN_MODULE
 from fluffle.plugins.code_files import GIVEN
-from fluffle.plugins.plain_code import plain
+from fluffle.plugins.normalised_code import plain
 from fluffle.schemas import UserError
-from fluffle.schemas.provenance import DataDescription
+from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.worker.data.description import Description, described
-from fluffle.worker.data.journal import JOURNAL
 from fluffle.worker.data.partitions import BY_LABEL
-from fluffle.worker.language.base import Base, padding_of, save_pretrained
+from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.language.columns import Columns, columns_in
 from fluffle.worker.language.corpus import GROUP, Reader, Texts
 from fluffle.worker.language.defaults import defaults_for
@@ -39,7 +38,8 @@ from fluffle.worker.language.loss import (
     labels_of,
     loss_and_logits,
 )
-from fluffle.worker.language.rows import rows_of
+from fluffle.worker.language.pretrained_model import Base, padding_of, save_pretrained
+from fluffle.worker.language.text_files import rows_of
 from fluffle.worker.tasks.torch.data import Part
 from fluffle.worker.tasks.torch.task import Loading, TorchTask
 

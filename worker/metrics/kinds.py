@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fluffle.schemas import UserError
-from fluffle.schemas.criterion import NAMED
+from fluffle.schemas.metrics.criterion import NAMED
 
 #: Names of a first parameter, and whether it takes the targets.
 _FIRST = {"y_true": True, "y_pred": False, "outputs": False}

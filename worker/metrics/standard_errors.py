@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.assessment import StandardError
+from fluffle.schemas.study.assessment import StandardError
 from fluffle.worker.metrics.predictions import Array
 
 

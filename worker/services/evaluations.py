@@ -9,7 +9,7 @@ from typing import Any
 
 from fluffle.schemas import Evaluation, GlobalModel
 from fluffle.schemas.messages import VALIDATION
-from fluffle.worker.services.answers import defined, numbers
+from fluffle.worker.services.turn_answers import defined, numbers
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.training.interface import LocalTrainer, Scope, StateOf
 

@@ -7,21 +7,21 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from fluffle.base.checkpoint_fields import saved
 from fluffle.base.errors import contained, describe
-from fluffle.base.saved import saved
 from fluffle.base.tracebacks import show_once
 from fluffle.broker import Envelope, WorkerPort
 from fluffle.schemas import Assignment, Evaluation, GlobalModel, Message, Plan, RunStamp
-from fluffle.worker.data.context import reading
-from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.data.reading_context import reading
+from fluffle.worker.engines.plan_cache import PerPlan
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.services.answers import failed_update, initial_update
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluations import evaluation_of, measured
-from fluffle.worker.services.incoming import ReceivedModel, models, tell_unable, with_weights
+from fluffle.worker.services.model_receiver import ReceivedModel, models, tell_unable, with_weights
 from fluffle.worker.services.shutdown import Service, Shutdown
 from fluffle.worker.services.state_transfer import StateTransfer
-from fluffle.worker.tasks.same_task import OtherTask
+from fluffle.worker.services.turn_answers import failed_update, initial_update
+from fluffle.worker.tasks.task_hash_check import OtherTask
 from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)

@@ -16,8 +16,8 @@ from typing import Any, Generic, TypeVar
 from fluffle.base.logs import Lines, WarnOnce
 from fluffle.executors.errors import AtBreakpoint
 from fluffle.schemas import Plan
-from fluffle.worker.engines.hardware import device_in_use
-from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.device_choice import device_in_use
+from fluffle.worker.engines.plan_cache import PerPlan
 from fluffle.worker.training.interface import LocalTrainer
 
 _log = logging.getLogger(__name__)

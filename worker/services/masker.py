@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fluffle.schemas import ClientUpdate, Plan, UserError
-from fluffle.schemas.masking import Sealed, check_room, fixed, info, mask
-from fluffle.schemas.tables.secure import SecurePlan
+from fluffle.schemas.secure_masks import Sealed, check_room, fixed, info, mask
+from fluffle.schemas.tables.secure_aggregation import SecurePlan
 
 #: A function that returns an update in the form for sending. Raises: UserError if a value is
 #: outside the range that masks allow.

@@ -17,23 +17,23 @@ from typing import Any
 
 from fluffle.base.errors import describe
 from fluffle.base.logs import silenced
-from fluffle.executors.choice import make_executor
+from fluffle.executors.factory import make_executor
 from fluffle.executors.interface import RemoteExecutor, SetUp
 from fluffle.plugins import user_code
 from fluffle.plugins.code_files import files_of, hashes_of
-from fluffle.plugins.plain_code import plain_files
+from fluffle.plugins.normalised_code import plain_files
 from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.provenance import DataDescription
-from fluffle.worker.data import readings
+from fluffle.schemas.metadata.provenance import DataDescription
+from fluffle.worker.data import stored_readings
 from fluffle.worker.datasets.cache import state_folder
 from fluffle.worker.engines import onednn
-from fluffle.worker.engines.hardware import REQUIRE_GPU, take_gpu
+from fluffle.worker.engines.device_choice import REQUIRE_GPU, take_gpu
 from fluffle.worker.engines.registry import ENGINES, engine_for
 from fluffle.worker.engines.runtime import configure, engine_in_use
 from fluffle.worker.services.job_slot import breakpoints_noted
 from fluffle.worker.tasks import registry
-from fluffle.worker.tasks.description import describe as describe_data
+from fluffle.worker.tasks.data_description import describe as describe_data
 from fluffle.worker.tasks.pickling import reducer_for
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.tasks.torch.settings import TorchSettings
@@ -105,7 +105,7 @@ class ProcessSetUp:
         """Returns the step that gives another process the settings of this process."""
         variables = {name: os.environ.get(name) for name in (registry.DATA, REQUIRE_GPU)}
         if on_cluster:  # processes on this machine inherit them
-            variables |= readings.variables()
+            variables |= stored_readings.variables()
         variables[onednn.VARIABLE] = onednn.users_value()
         with_onednn = onednn.settle() if engine else onednn.imported_with()
         script = getattr(sys.modules["__main__"], "__file__", None)

@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 
 from fluffle.broker import Closed, Envelope, WorkerPort
 from fluffle.broker.parts import PART_BYTES
-from fluffle.worker.training.pulse import Stretch, begin
+from fluffle.worker.training.progress import Stretch, begin
 
 _log = logging.getLogger(__name__)
 

@@ -35,33 +35,33 @@ from fluffle.schemas import (
     Tensors,
     UserError,
 )
-from fluffle.schemas.headers import CHECKS_STATE
 from fluffle.schemas.messages import ModelNotice, order
-from fluffle.schemas.rounded_model import as_received
-from fluffle.schemas.tables.steps import Noise
-from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.schemas.tables.update_steps import Noise
+from fluffle.schemas.weights.rounded_model import as_received
+from fluffle.schemas.wire.headers import CHECKS_STATE
+from fluffle.worker.engines.plan_cache import PerPlan
 from fluffle.worker.engines.registry import make_slot_trainer
 from fluffle.worker.services import turn as steps
-from fluffle.worker.services.answers import (
+from fluffle.worker.services.client_state_store import ClientStates
+from fluffle.worker.services.heartbeats import AtWork
+from fluffle.worker.services.model_receiver import download
+from fluffle.worker.services.redelivered_turns import ReturnedTurns
+from fluffle.worker.services.shutdown import Shutdown
+from fluffle.worker.services.simulated_devices import SimulatedDevices
+from fluffle.worker.services.slot_processes import ProcessTrainer
+from fluffle.worker.services.state_transfer import StateTransfer, TurnOutdated
+from fluffle.worker.services.submodel_training import train_turn
+from fluffle.worker.services.turn_answers import (
     failed_update,
     initial_update,
     make_update,
     payload_bytes,
 )
-from fluffle.worker.services.at_work import AtWork
-from fluffle.worker.services.client_state import ClientStates
-from fluffle.worker.services.incoming import download
-from fluffle.worker.services.returned import ReturnedTurns
-from fluffle.worker.services.shutdown import Shutdown
-from fluffle.worker.services.simulated import SimulatedDevices
-from fluffle.worker.services.slot_processes import ProcessTrainer
-from fluffle.worker.services.state_transfer import StateTransfer, TurnOutdated
-from fluffle.worker.services.submodel_training import train_turn
-from fluffle.worker.services.turnstile import Turnstile
-from fluffle.worker.services.unchanged import warn_if_unchanged, why_unchanged
+from fluffle.worker.services.turn_limiter import Turnstile
+from fluffle.worker.services.unchanged_weights import warn_if_unchanged, why_unchanged
 from fluffle.worker.training.interface import LocalTrainer
 from fluffle.worker.training.interrupt import TrainingStopped
-from fluffle.worker.training.pulse import Stretch, beat, begin
+from fluffle.worker.training.progress import Stretch, beat, begin
 
 _log = logging.getLogger(__name__)
 

@@ -25,10 +25,10 @@ from fluffle.base.logs import silenced
 from fluffle.executors.errors import AtBreakpoint, Broken
 from fluffle.executors.interface import RemoteExecutor
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.provenance import DataDescription
+from fluffle.schemas.metadata.provenance import DataDescription
 from fluffle.schemas.tensors import Spec, misfit, spec
-from fluffle.worker.engines.capacity import process_capacity
-from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.engines.process_capacity import process_capacity
 from fluffle.worker.engines.registry import engine_for, make_slot_trainer, make_trainer
 from fluffle.worker.services.job_slot import (
     Done,
@@ -41,10 +41,10 @@ from fluffle.worker.services.job_slot import (
 from fluffle.worker.services.process_set_up import processes_with_task
 from fluffle.worker.services.step_file import steps_in, writing_steps
 from fluffle.worker.tasks import registry
-from fluffle.worker.tasks.description import describe
+from fluffle.worker.tasks.data_description import describe
 from fluffle.worker.training.interface import ALL, Job, LocalTrainer, Scope, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, watched
-from fluffle.worker.training.pulse import counting
+from fluffle.worker.training.progress import counting
 
 _log = logging.getLogger(__name__)
 

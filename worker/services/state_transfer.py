@@ -1,5 +1,5 @@
 """A worker's or evaluator's access to the clients' states: first its own folder, then the run
-(``schemas.client_states``).
+(``schemas.weights.client_states``).
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from contextlib import suppress
 from fluffle.base.sizes import human_bytes
 from fluffle.broker import AccessRefused, Envelope, WorkerPort
 from fluffle.schemas import DecodeError, RunStamp, Tensors, UserError
-from fluffle.schemas.client_states import StateOffer, packed_state, unpacked_state
 from fluffle.schemas.codec import MAX_BODY_BYTES
-from fluffle.schemas.extras import HEAD_BYTES
 from fluffle.schemas.messages import ClientState, StateRequest
-from fluffle.worker.services.answers import load_state, payload_bytes, save_state
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.schemas.weights.client_states import StateOffer, packed_state, unpacked_state
+from fluffle.schemas.weights.extras import HEAD_BYTES
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.turn import Train
-from fluffle.worker.training.pulse import Stretch, meanwhile
+from fluffle.worker.services.turn_answers import load_state, payload_bytes, save_state
+from fluffle.worker.training.progress import Stretch, meanwhile
 
 _log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from fluffle.worker.training.pulse import beating
+from fluffle.worker.training.progress import beating
 
 #: The process looks at its steps at this interval, in seconds.
 _EVERY_S = 1.0

@@ -11,7 +11,8 @@ slot, the simulator and a site::
                                                     ├─ stopped ───> Fetch again, for a newer one
                                                     └─ nothing ───> Pause ─> (end)
 
-    on a simulated device (``fluffle.worker.services.simulated``), these actions replace Train:
+    on a simulated device (``fluffle.worker.services.simulated_devices``), these actions replace
+    Train:
     Available ─> Fetch ─> Begin ─> Wait: download ─┬─> Train ─┬─> Wait: upload ─┬─> Train's reply
         └─ too late  └─ dropped                    └─ lost    └─ lost           └─ lost ─> nothing
 
@@ -41,10 +42,10 @@ from fluffle.schemas import (
     Tensors,
     UserError,
 )
-from fluffle.schemas.extras import extras_in
 from fluffle.schemas.messages import order
 from fluffle.schemas.submodel import cut
 from fluffle.schemas.tensors import SENT, model_groups
+from fluffle.schemas.weights.extras import extras_in
 from fluffle.worker.devices import DeviceOutcome, pause_s
 from fluffle.worker.training.interface import Job
 

@@ -22,13 +22,13 @@ from fluffle.base.cores import cores
 from fluffle.base.memory import lack_of_memory
 from fluffle.broker import Closed, Envelope
 from fluffle.schemas import Event, GlobalModel, RunStamp
-from fluffle.schemas.headers import TRAINED_ON
 from fluffle.schemas.messages import ModelNotice
-from fluffle.schemas.stillness import Stillness
-from fluffle.worker.engines.hardware import device_in_use
-from fluffle.worker.services.incoming import models
+from fluffle.schemas.wire.headers import TRAINED_ON
+from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.worker.engines.device_choice import device_in_use
+from fluffle.worker.services.model_receiver import models
 from fluffle.worker.services.shutdown import Service
-from fluffle.worker.services.simulated import describes_devices
+from fluffle.worker.services.simulated_devices import describes_devices
 from fluffle.worker.services.slot import Slot, SlotContext
 from fluffle.worker.services.slot_processes import SlotProcesses
 
@@ -224,7 +224,7 @@ class Fleet:
     """Runs one service for each federation at the same time, until all of them end or one fails.
 
     Each service has its own connections, mailbox and threads. The services share only the limit for
-    clients that train at the same time (``fluffle.worker.services.turnstile``).
+    clients that train at the same time (``fluffle.worker.services.turn_limiter``).
     """
 
     def __init__(self, services: Mapping[str, WorkerService]) -> None:

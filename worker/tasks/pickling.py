@@ -8,8 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluffle.base.generators import generator_of, library_of
-from fluffle.worker.data.batches import are_batches, out_of_batches
+from fluffle.base.global_random import generator_of, library_of
+from fluffle.worker.data.batched_sources import are_batches, out_of_batches
 from fluffle.worker.keras_internals import compiled_with, layers_of
 from fluffle.worker.tasks.keras.clone import all_found, twin_of
 from fluffle.worker.tasks.task import Task

@@ -4,8 +4,8 @@ An experiment names a class in a file ``FILE.py:Class``. Each process looks for 
 folder that its environment variable ``FLUFFLE_TASK`` names. The local user can replace the
 experiment's task with ``--task PATH/FILE.py:Class``.
 
-If a plan arrives in a message, the task must be the one that its run names (``same_task``). Each
-such run gets a task of its own, which reads the data again.
+If a plan arrives in a message, the task must be the one that its run names (``task_hash_check``).
+Each such run gets a task of its own, which reads the data again.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ import numpy as np
 from fluffle.base.errors import nearest
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import FOLDER, TASK, blamed, restored, source_of
-from fluffle.plugins.task_code import is_in_file, task_files
+from fluffle.plugins.task_hash import is_in_file, task_files
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.mapping import TableMapping
-from fluffle.schemas.run_task import RunTask
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
-from fluffle.worker.data.context import assessed_client, reading
-from fluffle.worker.data.declared import names_of
+from fluffle.schemas.metadata.column_mapping import TableMapping
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
+from fluffle.schemas.wire.task_headers import RunTask
+from fluffle.worker.data.declared_classes import names_of
 from fluffle.worker.data.folds import Fold
-from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.data.readings import rules_in_use
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
+from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.reading_context import assessed_client, reading
+from fluffle.worker.data.stored_readings import rules_in_use
 from fluffle.worker.datasets import Progress
-from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.built_in import keras_tasks
 from fluffle.worker.tasks.built_in.synthetic import SyntheticLr
 from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
 from fluffle.worker.tasks.earlier import keep_order_of_batches
-from fluffle.worker.tasks.same_task import check_same_task, warn_if_named_otherwise
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.tasks.task_hash_check import check_same_task, warn_if_named_otherwise
 
 #: Fluffle's own tasks, by name.
 TASKS: Mapping[str, type[Task]] = MappingProxyType(

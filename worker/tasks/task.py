@@ -17,23 +17,23 @@ from numpy.typing import NDArray
 from fluffle.base.errors import printable
 from fluffle.plugins.user_code import is_custom
 from fluffle.schemas import UserError
-from fluffle.schemas.mapping import TableMapping
+from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
-from fluffle.worker.aliases import LossOrMetric, Nested
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.data.alignment import aligned, description_of, has_names
-from fluffle.worker.data.batches import are_batches, batched, out_of_batches
+from fluffle.worker.data.batched_sources import are_batches, batched, out_of_batches
 from fluffle.worker.data.client_data import ClientData, one_for_each
-from fluffle.worker.data.declared import names_of
+from fluffle.worker.data.declared_classes import names_of
 from fluffle.worker.data.description import described
 from fluffle.worker.data.folds import Fold
-from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.nested_arrays import Examples, count_of, leaves, mapped
 from fluffle.worker.data.partitions import noisy, partition, tell_of_others
+from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.data.spellings import are_numbers, places_among
 from fluffle.worker.data.splits import validation_examples
-from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
 from fluffle.worker.datasets import Progress
-from fluffle.worker.tasks.usable import first_usable_client
+from fluffle.worker.tasks.usable_client import first_usable_client
+from fluffle.worker.type_aliases import LossOrMetric, Nested
 
 if TYPE_CHECKING:
     import keras

@@ -11,8 +11,8 @@ from typing import Any
 from pydantic import PrivateAttr
 
 from fluffle.base.logs import WarnOnce
-from fluffle.schemas.table import idle_keys
-from fluffle.schemas.tables.schedules import Constant
+from fluffle.schemas.table_base import idle_keys
+from fluffle.schemas.tables.learning_rate_schedules import Constant
 from fluffle.schemas.tables.training import TrainingTable
 
 _log = logging.getLogger(__name__)

@@ -19,17 +19,16 @@ from typing import Any
 import numpy as np
 
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.extras import checked_extras, extras_in
-from fluffle.schemas.fields import MAX_METRICS
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.spread import MEASURES
+from fluffle.schemas.metrics.client_spread import MEASURES
 from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array
-from fluffle.worker.aliases import Variable
+from fluffle.schemas.weights.extras import checked_extras, extras_in
+from fluffle.schemas.wire.field_types import MAX_METRICS
 from fluffle.worker.checks.missing_values import check_finite
-from fluffle.worker.data.structure import count_of, labels_of
-from fluffle.worker.metrics.scores import Scores
-from fluffle.worker.tasks.by_client import ByClient, Indices, of_own_model
+from fluffle.worker.data.nested_arrays import count_of, labels_of
+from fluffle.worker.metrics.binary_scores import Scores
+from fluffle.worker.tasks.per_client_metrics import ByClient, Indices, of_own_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.algorithms.base import After, Given, OfBatch, Turn, TurnOf, check_names
@@ -37,7 +36,8 @@ from fluffle.worker.training.algorithms.registry import algorithm_of, algorithms
 from fluffle.worker.training.interface import ALL, Job, Scope, TrainingResult
 from fluffle.worker.training.phases import Stage, stages_of
 from fluffle.worker.training.seeds import Purpose
-from fluffle.worker.training.travel import Travel
+from fluffle.worker.training.weight_selection import Travel
+from fluffle.worker.type_aliases import Variable
 
 _log = logging.getLogger(__name__)
 #: The number of examples that an evaluation measures at once. A larger number would need more

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.algorithms.base import Phase
+from fluffle.worker.type_aliases import Gradient, Tensor, Variable
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from fluffle.aggregator.coordinator.reasons import OF_THEIR_TIME, REASONS
+from fluffle.aggregator.coordinator.rejection_groups import OF_THEIR_TIME, REASONS
 from fluffle.aggregator.coordinator.roster import is_site
 from fluffle.aggregator.ledger.facts.failed_clients import FailedClient
 from fluffle.aggregator.ledger.reader import LedgerReader

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from fluffle.aggregator.ledger.facts.personal import with_own_models
+from fluffle.aggregator.ledger.facts.personal_models import with_own_models
 from fluffle.aggregator.ledger.reader import LedgerReader
 
 Row = dict[str, Any]

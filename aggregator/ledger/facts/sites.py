@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass, field
 from functools import cache
 
-from fluffle.aggregator.ledger.facts.far_sites import why_far
+from fluffle.aggregator.ledger.facts.outlier_sites import why_far
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.site_results import SiteResult
 

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from fluffle.base.invocation import to_install
-from fluffle.base.own_frames import own_frames
+from fluffle.base.command_lines import to_install
+from fluffle.base.user_frames import own_frames
 
 #: How many causes of an error are searched for the user's code. Causes can form a circle.
 _MAX_CAUSES = 20

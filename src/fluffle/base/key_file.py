@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from fluffle.base.durable import sync, sync_folder
+from fluffle.base.durable_files import sync, sync_folder
 from fluffle.base.errors import UserError
 
 _BYTES = 32

@@ -14,7 +14,7 @@ from pathlib import Path
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-from fluffle.base.outputs import trying_to
+from fluffle.base.output_files import trying_to
 
 _log = logging.getLogger(__name__)
 

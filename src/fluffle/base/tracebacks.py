@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from fluffle.base.errors import origin_of, own_traceback
-from fluffle.base.own_frames import own_frames
+from fluffle.base.user_frames import own_frames
 
 _log = logging.getLogger(__name__)
 

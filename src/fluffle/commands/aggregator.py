@@ -10,8 +10,8 @@ from typing import Annotated
 
 import typer
 
+from fluffle.base.command_lines import to_paste
 from fluffle.base.errors import UserError
-from fluffle.base.invocation import to_paste
 from fluffle.commands import options
 
 _log = logging.getLogger(__name__)
@@ -65,11 +65,11 @@ def aggregator(
     from fluffle.commands.summary import STOPPED, exit_as, print_json
     from fluffle.config.lookup import load_source
     from fluffle.config.task_defaults import warn_of_unset_keys
-    from fluffle.monitor.metrics import AggregatorMetrics
+    from fluffle.monitor.prometheus import AggregatorMetrics
     from fluffle.monitor.tracking import tracked, trackers
-    from fluffle.runner.at_sites import Federation, check_can_lead, summary_of
+    from fluffle.organiser.run_at_sites import Federation, check_can_lead, summary_of
+    from fluffle.organiser.studies.run_series import check_proposed
     from fluffle.runner.initial_weights import check_began_with, initial_weights, scaled_as
-    from fluffle.sites.series import check_proposed
 
     experiment, code = load_source(file, settings or [], os.environ)
     warn_of_unset_keys(experiment, code)

@@ -46,9 +46,9 @@ def verify(log: LogFile, head: str = "", json: options.OneObject = False) -> Non
 
     head: A hash that an earlier check printed. The log must still contain this hash.
     """
-    from fluffle.worker.site import audit
+    from fluffle.site import audit_log
 
-    count, last = audit.verify(log, head)
+    count, last = audit_log.verify(log, head)
     if json:
         print_json({"entries": count, "head": last})
     else:
@@ -61,14 +61,14 @@ def export(log: LogFile, out: Path | None = None) -> None:
 
     out: The CSV file to write. Default: standard output.
     """
-    from fluffle.base.outputs import may_replace, trying_to
+    from fluffle.base.output_files import may_replace, trying_to
+    from fluffle.site import audit_log
     from fluffle.tabular.csv import as_csv
-    from fluffle.worker.site import audit
 
-    audit.verify(log)
+    audit_log.verify(log)
     entries = [
         {**entry, "time": datetime.fromtimestamp(entry["at"], UTC).isoformat()}
-        for entry in audit.read(log)
+        for entry in audit_log.read(log)
     ]
     text = as_csv([{name: entry.get(name) for name in _COLUMNS} for entry in entries])
     if out is None:

@@ -13,7 +13,7 @@ def backup(folder: Path, to: Path) -> None:
 
     to: The new folder.
     """
-    from fluffle.aggregator.ledger.damage import blamed
+    from fluffle.aggregator.ledger.corruption_checks import blamed
     from fluffle.results.backup import back_up
 
     with blamed(folder):

@@ -29,7 +29,7 @@ def baselines(
     from rich.console import Console
 
     from fluffle import api
-    from fluffle.monitor.display import print_in_two_columns, readable
+    from fluffle.monitor.terminal_display import print_in_two_columns, readable
     from fluffle.results.baselines import FEDERATED
     from fluffle.results.paper_tables import TRAINED_AS
 

@@ -72,8 +72,8 @@ def users(
     rights = _rights(federations, site or (), pool, helper=helper, onlooker=onlooker)
     words = keep_passwords(passwords, rights, redraw=redraw or ())
     if api:
-        from fluffle.broker.admin.management import Management
-        from fluffle.broker.admin.users import beside_others
+        from fluffle.broker.admin.existing_users import beside_others
+        from fluffle.broker.admin.management_api import Management
 
         management = Management(api, api_password_file, tls_ca)
         tables = definitions_of(federations, vhost, rights, words, sites=site or ())
@@ -107,7 +107,7 @@ def remove(
     """
     _check_name(user)
     if api:
-        from fluffle.broker.admin.management import Management
+        from fluffle.broker.admin.management_api import Management
 
         there = Management(api, api_password_file, tls_ca).remove_user(user)
         typer.echo(f"{user} {'was removed' if there else 'does not exist'}")
@@ -142,7 +142,7 @@ def definitions(
     declared: Include the exchanges and queues. The aggregator's user then has no right to create
     exchanges and queues.
     """
-    from fluffle.base.outputs import may_replace, trying_to
+    from fluffle.base.output_files import may_replace, trying_to
     from fluffle.broker.admin.definitions import definitions_of
     from fluffle.broker.admin.permissions import of_admin
 
@@ -184,7 +184,7 @@ def _print_user(passwords: Path | None, name: str, vhost: str, their: Rights, re
 
     An existing user may be changed only if the user has this password or ``redraw`` is set.
     """
-    from fluffle.broker.admin.users import name_exists
+    from fluffle.broker.admin.existing_users import name_exists
 
     if passwords is None:
         drawn = "head -c 32 /dev/urandom | base64 | "

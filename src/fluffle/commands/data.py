@@ -16,7 +16,7 @@ from fluffle.worker import datasets
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from fluffle.results.heatmap import Shares
+    from fluffle.results.label_heatmap import Shares
 
 app = typer.Typer(name="data", help="Data sets.", no_args_is_help=True)
 
@@ -48,7 +48,7 @@ def data_fetch(name: Name, brought: Annotated[Path | None, typer.Option("--from"
 
     brought: Read this file or folder instead of downloading.
     """
-    from fluffle.monitor.display import Display
+    from fluffle.monitor.terminal_display import Display
 
     with Display(name) as display:
         path = datasets.fetch(name, display.fetching, brought)
@@ -72,8 +72,8 @@ def data_show(
         partition is natural; otherwise 10 clients.
     out: Save the heat map in this file: .svg, .pdf or .png.
     """
-    from fluffle.monitor.display import Display
-    from fluffle.results.heatmap import as_text, draw
+    from fluffle.monitor.terminal_display import Display
+    from fluffle.results.label_heatmap import as_text, draw
 
     with Display(name) as display:
         shares = _shares(name, partition, clients, settings or [], display.fetching)
@@ -92,7 +92,7 @@ def _shares(
     name: str, kind: str, clients: int, settings: list[str], progress: datasets.Progress
 ) -> Shares:
     from fluffle.config.experiment_file import load_experiment
-    from fluffle.results.heatmap import Shares, describe
+    from fluffle.results.label_heatmap import Shares, describe
     from fluffle.worker.data.partitions import partition
 
     chosen = [f"partition.kind='{kind}'"] if kind else []

@@ -34,10 +34,10 @@ def doctor(
     out: The folder for runs.
     as_json: Print the result as one JSON object.
     """
-    from fluffle.doctor import examine, troubles
+    from fluffle.doctor import common_questions, examine
 
     findings = examine(options.broker_of(url), federation, out, api, parameters)
-    answers = troubles(findings)
+    answers = common_questions(findings)
     lacking = [finding.name for finding in findings if finding.status == "lack"]
     if as_json:
         checks = {finding.name: asdict(finding) for finding in findings}

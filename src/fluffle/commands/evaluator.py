@@ -28,8 +28,8 @@ def evaluator(
     of clients looks there before it asks the run. Default: the same folder as for workers.
     """
     from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
-    from fluffle.monitor.metrics import EvaluatorMetrics
-    from fluffle.worker.engines.hardware import requires_gpu
+    from fluffle.monitor.prometheus import EvaluatorMetrics
+    from fluffle.worker.engines.device_choice import requires_gpu
     from fluffle.worker.engines.runtime import import_keras_ahead
 
     options.use_task(task, data, 1)
@@ -38,7 +38,7 @@ def evaluator(
     with metrics_at(metrics_address, metrics_port, "evaluator", federation) as (registry, ready):
         from fluffle.worker.datasets.cache import state_folder
         from fluffle.worker.engines.runtime import configure
-        from fluffle.worker.services.client_state import ClientStates
+        from fluffle.worker.services.client_state_store import ClientStates
         from fluffle.worker.services.evaluator import EvaluatorService
 
         may_leave_early()

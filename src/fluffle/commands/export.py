@@ -30,7 +30,7 @@ def export(
     """
     from fluffle.base.logs import to_stderr, written_by
     from fluffle.results import export as exports
-    from fluffle.results.model import Places
+    from fluffle.results.model_loading import Places
 
     if kind in ("keras", "saved_model", "safetensors", "peft"):
         options.use_task(task, data, 1)

@@ -42,9 +42,9 @@ def flower(
     from fluffle.commands.run import to_resume
     from fluffle.commands.summary import exit_as, print_json
     from fluffle.flower import apps
-    from fluffle.flower.request import Request
+    from fluffle.flower.run_options import Request
     from fluffle.flower.running import run_app
-    from fluffle.monitor.display import Display, print_summary
+    from fluffle.monitor.terminal_display import Display, print_summary
     from fluffle.runner.placement import Placement
 
     found = apps.in_federation(apps.read_app(app), federation_config or [])

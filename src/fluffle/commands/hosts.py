@@ -9,8 +9,8 @@ import typer
 from fluffle.base.errors import UserError
 from fluffle.commands import options
 from fluffle.commands.service import connect, default_name, may_leave_early, serve
-from fluffle.hosts.destinations import read_hosts
-from fluffle.hosts.joining import Joining
+from fluffle.hosts.hosts_file import read_hosts
+from fluffle.hosts.join_run import Joining
 from fluffle.hosts.ssh import check_installed
 from fluffle.hosts.tunnel import Tunnel
 from fluffle.worker.datasets.cache import state_folder

@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
+from fluffle.base.command_lines import to_paste
 from fluffle.base.errors import UserError
-from fluffle.base.invocation import to_paste
-from fluffle.base.outputs import trying_to
+from fluffle.base.output_files import trying_to
 
 _TASK = ("my_task.py", "experiment.toml", "README.md")
 #: The kinds of projects. Each kind has a folder in fluffle/start.

@@ -9,7 +9,7 @@ import typer
 
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
-from fluffle.config import keys as reference
+from fluffle.config import key_reference as reference
 
 
 def keys(name: Annotated[str, typer.Argument()] = "", json: options.OneLine = False) -> None:

@@ -153,7 +153,7 @@ def secure(command: Callable[..., None]) -> Callable[..., None]:
             given["context"] = context
         files = [given.pop(name) for name in options]
         if given["url"].startswith("amqp"):  # not embedded, local or none
-            from fluffle.broker.rabbitmq.address import completed
+            from fluffle.broker.rabbitmq.amqp.broker_url import completed
 
             given["url"] = completed(given["url"], *files)
         command(**given)

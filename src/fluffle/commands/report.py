@@ -35,7 +35,7 @@ def report(
     if price is not None and not price < float("inf"):
         raise UserError(f"--price {price}: the price must be a finite number")
     from fluffle.base.logs import to_stderr, written_by
-    from fluffle.results import pictures
+    from fluffle.report import entry_points
     from fluffle.sweeps.results import run_folders
 
     context.with_resource(written_by(to_stderr))
@@ -43,4 +43,4 @@ def report(
     folders = run_folders(folders)  # a sweep's folder stands for its runs
     if not folders:
         raise UserError("There is nothing to report yet: no run in these folders has a version.")
-    typer.echo(pictures.report(folders, out or folder / "report", target, price, names or ()))
+    typer.echo(entry_points.report(folders, out or folder / "report", target, price, names or ()))

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from fluffle.base.errors import UserError
-from fluffle.base.outputs import may_replace
+from fluffle.base.output_files import may_replace
 from fluffle.commands import options
 from fluffle.commands.sweep import Target
 
@@ -40,7 +40,7 @@ def results(
     json: The same as --format json.
     """
     from fluffle.base.logs import to_stderr, written_by
-    from fluffle.results.run import Run
+    from fluffle.run_object import Run
     from fluffle.sweeps import results as made
     from fluffle.tabular.formats import (
         PAPER_FORMATS,

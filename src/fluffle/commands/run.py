@@ -12,8 +12,8 @@ from urllib.parse import unquote
 
 import typer
 
+from fluffle.base.command_lines import to_paste
 from fluffle.base.errors import UserError
-from fluffle.base.invocation import to_paste
 from fluffle.commands import options
 from fluffle.commands.summary import STOPPED, exit_as, print_json
 
@@ -69,7 +69,7 @@ def run(
     from fluffle.aggregator.run_context import RunContext
     from fluffle.config.lookup import load_source
     from fluffle.config.task_defaults import Folders
-    from fluffle.monitor.display import Display, print_summary
+    from fluffle.monitor.terminal_display import Display, print_summary
     from fluffle.monitor.tracking import trackers
     from fluffle.plugins.user_code import forget_changed
     from fluffle.results.run_folders import run_folder
@@ -129,7 +129,7 @@ def _print_one_turn(experiment: Experiment, code: Path, client: str, initial: Pa
     from rich.console import Console
 
     from fluffle.base.sizes import human_bytes
-    from fluffle.monitor.display import print_in_two_columns
+    from fluffle.monitor.terminal_display import print_in_two_columns
     from fluffle.runner.one_turn import one_turn
 
     update = one_turn(experiment, code, client, initial)

@@ -20,8 +20,8 @@ from prometheus_client import CollectorRegistry
 from fluffle.base.errors import UserError, printable
 from fluffle.base.signals import end_with, stopping
 from fluffle.broker.rabbitmq.broker import HEARTBEAT_S, RabbitMQBroker
-from fluffle.monitor.metrics import new_registry, tell_service
-from fluffle.monitor.probes import Readiness, served
+from fluffle.monitor.health_checks import Readiness, served
+from fluffle.monitor.prometheus import new_registry, tell_service
 
 _log = logging.getLogger(__name__)
 

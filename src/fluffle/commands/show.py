@@ -12,12 +12,12 @@ def show(folder: Path, json: options.OneLine = False) -> None:
     """Show a run's status, its settings that are not defaults, and its software versions."""
     from rich.console import Console
 
-    from fluffle.aggregator.ledger.record import read_environments
+    from fluffle.aggregator.ledger.experiment_record import read_environments
     from fluffle.config.differences import not_defaults, shown
-    from fluffle.monitor.display import print_in_two_columns, readable, with_detail
-    from fluffle.monitor.standstill import rejected_text
-    from fluffle.results.run import Run
-    from fluffle.schemas.spread import OF_SITES
+    from fluffle.monitor.stall_diagnosis import rejected_text
+    from fluffle.monitor.terminal_display import print_in_two_columns, readable, with_detail
+    from fluffle.run_object import Run
+    from fluffle.schemas.metrics.client_spread import OF_SITES
 
     run = Run(folder)
     summary = run.summary

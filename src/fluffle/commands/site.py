@@ -14,16 +14,24 @@ import typer
 from filelock import FileLock
 
 from fluffle.base.errors import MayPass, UserError, needs
-from fluffle.base.outputs import may_replace
+from fluffle.base.output_files import may_replace
 from fluffle.commands import broker, options, site_studies
 from fluffle.commands.site_studies import Folder
-from fluffle.sites.folder import AUDIT, PASSWORD, POLICY, SITE, Invitation, SiteFolder, write_file
+from fluffle.site.setup.folder import (
+    AUDIT,
+    PASSWORD,
+    POLICY,
+    SITE,
+    Invitation,
+    SiteFolder,
+    write_file,
+)
 
 if TYPE_CHECKING:
-    from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
-    from fluffle.sites.trial import Trial
-    from fluffle.worker.site.gate import Gate
-    from fluffle.worker.site.policy import SitePolicy
+    from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
+    from fluffle.site.dry_run import Trial
+    from fluffle.site.gate.gate import Gate
+    from fluffle.site.policy.rules import SitePolicy
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +74,7 @@ def invite(
     from fluffle.broker.admin.definitions import definitions_of
     from fluffle.broker.admin.permissions import of_resident
     from fluffle.broker.topology import Topology
-    from fluffle.worker.site.policy import SitePolicy
+    from fluffle.site.policy.rules import SitePolicy
 
     broker.check_site_name(name)
     parts = urlsplit(url)
@@ -97,8 +105,8 @@ def invite(
         words = broker.keep_passwords(passwords, [name], redraw=[name] if redraw else [])
     rights = {name: of_resident(Topology(federation), name)}
     if api:
-        from fluffle.broker.admin.management import Management
-        from fluffle.broker.admin.users import beside_others
+        from fluffle.broker.admin.existing_users import beside_others
+        from fluffle.broker.admin.management_api import Management
 
         management = Management(api, api_password_file, tls_ca or ca)
         tables = definitions_of([federation], vhost, rights, words, sites=[name])
@@ -135,8 +143,8 @@ def init(
     service: Also write files for a service that keeps the site running, even after a restart of the
         machine.
     """
-    from fluffle.sites.service import WRITERS, data_in
-    from fluffle.worker.child.sandbox import IN_CONTAINER, why_unavailable
+    from fluffle.site.setup.service_files import WRITERS, data_in
+    from fluffle.site.training_process.sandbox import IN_CONTAINER, why_unavailable
 
     data = data_in(service) if service else ""
     invited = Invitation.read(invitation)
@@ -180,9 +188,9 @@ def init(
 
 
 def _say_what_leaves(folder: Path) -> None:
-    from fluffle.sites.review import visible
-    from fluffle.sites.sharing import what_code_reaches, what_leaves
-    from fluffle.worker.site.policy import SitePolicy
+    from fluffle.site.policy.description import what_code_reaches, what_leaves
+    from fluffle.site.policy.rules import SitePolicy
+    from fluffle.site.studies.review import visible
 
     policy = SitePolicy.read(folder / POLICY)
     typer.echo(f"{folder / POLICY} lets this leave the site:")
@@ -266,9 +274,11 @@ def _ask(site: SiteFolder) -> None:
 
 
 def _keys() -> ModuleType:
-    """Returns ``fluffle.sites.keys``. Raises: UserError if cryptography is not installed."""
+    """Returns ``fluffle.site.setup.certificates``. Raises: UserError if cryptography is not
+    installed.
+    """
     with needs("secure", "Keys and certificates need cryptography"):
-        from fluffle.sites import keys as site_keys
+        from fluffle.site.setup import certificates as site_keys
     return site_keys
 
 
@@ -289,8 +299,8 @@ def check(
     connection: Try only the connection. Its failure then gives exit code 2, and not a warning.
     offline: Only train, and open no connection.
     """
-    from fluffle.sites.connection_check import ConnectionCheck
-    from fluffle.worker.site.policy import SitePolicy
+    from fluffle.site.policy.rules import SitePolicy
+    from fluffle.site.setup.connection_check import ConnectionCheck
 
     if connection and (offline or experiment or study or federation):
         raise UserError("--connection tries only the connection. Remove the other options.")
@@ -315,7 +325,7 @@ def check(
 
 def _warn_if_no_sandbox(site: SiteFolder, policy: SitePolicy) -> None:
     """With a launcher, only a training shows what the other machine allows."""
-    from fluffle.worker.child.sandbox import why_unavailable
+    from fluffle.site.training_process.sandbox import why_unavailable
 
     if policy.code.sandbox and not site.launcher and (why := why_unavailable()):
         _log.warning(f"No study can run here, because the policy has sandbox = true. {why}")
@@ -324,12 +334,12 @@ def _warn_if_no_sandbox(site: SiteFolder, policy: SitePolicy) -> None:
 def _train_once(
     site: SiteFolder, policy: SitePolicy, experiment: Path | None, study: str, federation: str
 ) -> Trial:
-    from fluffle.schemas.masking import signer_key
-    from fluffle.sites.decisions import studies_of
-    from fluffle.sites.sharing import what_code_reaches
-    from fluffle.sites.trial import dry_run
-    from fluffle.worker.files.mapping_file import read_mapping
-    from fluffle.worker.site.task_choice import own_source
+    from fluffle.schemas.secure_masks import signer_key
+    from fluffle.site.dry_run import dry_run
+    from fluffle.site.policy.description import what_code_reaches
+    from fluffle.site.studies.approval import studies_of
+    from fluffle.site.studies.task_choice import own_source
+    from fluffle.worker.files.study_columns.mapping_file import read_mapping
 
     folder = site.folder
     approved = None
@@ -364,12 +374,12 @@ def join(
     parent: options.Parent = 0,
 ) -> None:
     """Train on the site's data until the run ends. The site sends only what its policy allows."""
-    from fluffle.sites.running import running
+    from fluffle.site.setup.process_lock import running
 
     site = SiteFolder.read(folder)
     metrics = metrics_address, metrics_port
     if only:
-        from fluffle.sites.federations import name_in_log
+        from fluffle.site.setup.further_federations import name_in_log
 
         name_in_log(only)
         # The process of a site that was killed may still be ending.
@@ -402,7 +412,7 @@ def leave(folder: Folder) -> None:
     """Stop the site that `fluffle site join` started. The site first sends its finished
     messages.
     """
-    from fluffle.sites.running import stop
+    from fluffle.site.setup.process_lock import stop
 
     site = SiteFolder.read(folder)
     has_run = stop(site)
@@ -423,7 +433,7 @@ for command in (
 
 def _join_all(site: SiteFolder, stay: bool, metrics: tuple[str, int | None]) -> None:
     from fluffle.base.signals import stopping
-    from fluffle.sites.federations import FurtherFederations
+    from fluffle.site.setup.further_federations import FurtherFederations
 
     further = FurtherFederations(site, stay)
     try:
@@ -446,14 +456,14 @@ def _join(
     parent: int = 0,
     on_stop: Callable[[], None] = lambda: None,
 ) -> None:
-    from fluffle.commands.reside import SiteOptions, reside
-    from fluffle.sites.launcher import launches_of
-    from fluffle.worker.services.client_state import STATES
-    from fluffle.worker.site.audit import AuditLog
-    from fluffle.worker.site.gate import Gate
-    from fluffle.worker.site.policy import SitePolicy
-    from fluffle.worker.site.policy_file import PolicyFile
-    from fluffle.worker.site.studies import Studies
+    from fluffle.commands.site_join import SiteOptions, reside
+    from fluffle.site.audit_log import AuditLog
+    from fluffle.site.gate.gate import Gate
+    from fluffle.site.policy.reloading import PolicyFile
+    from fluffle.site.policy.rules import SitePolicy
+    from fluffle.site.studies.store import Studies
+    from fluffle.site.training_process.launch_settings import launches_of
+    from fluffle.worker.services.client_state_store import STATES
 
     records = joined.records(federation)
     policy = SitePolicy.read(joined.folder / POLICY)

@@ -14,12 +14,12 @@ import typer
 from fluffle.base.errors import UserError, needs, printable
 from fluffle.commands import options
 from fluffle.commands.summary import print_json
-from fluffle.sites.folder import SiteFolder, write_file
+from fluffle.site.setup.folder import SiteFolder, write_file
 
 if TYPE_CHECKING:
-    from fluffle.sites.decisions import Inputs, SiteStudy
-    from fluffle.worker.child.protocol import Source
-    from fluffle.worker.site.studies import KeptStudy
+    from fluffle.site.studies.approval import Inputs, SiteStudy
+    from fluffle.site.studies.store import KeptStudy
+    from fluffle.site.training_process.protocol import Source
 
 Folder = Annotated[Path, typer.Argument(help="The site's folder.")]
 _HASH = "The study's hash, or at least its first 12 digits."
@@ -48,8 +48,8 @@ def page(
     """
     with needs("watch", "The page needs {}"):
         from fluffle.base.local_server import ADDRESS
-        from fluffle.sites.page.access import Access
-        from fluffle.sites.page.server import SiteServer
+        from fluffle.site.page.authentication import Access
+        from fluffle.site.page.server import SiteServer
 
     site = SiteFolder.read(folder)
     if link and not port:
@@ -82,8 +82,8 @@ def studies(
     html: Write the study to this file, as a page to print and sign.
     data: Show instead whether this table, or this folder of scans, fits the study's columns.
     """
-    from fluffle.base.outputs import may_replace
-    from fluffle.sites.decisions import Inputs, studies_of
+    from fluffle.base.output_files import may_replace
+    from fluffle.site.studies.approval import Inputs, studies_of
 
     if html is not None and (json or not study):
         raise UserError("--html writes one study. Give its hash, and leave out --json.")
@@ -130,7 +130,7 @@ def approve(
     evaluations: How many results of measurements may leave. Default: as many as the proposal asks
         for; with another positive number of trainings, as many as these.
     """
-    from fluffle.sites.decisions import Inputs
+    from fluffle.site.studies.approval import Inputs
 
     inputs = Inputs(data, mapping, like, _show_progress)
     lines = _find(folder, study, federation).approve(inputs, trainings, evaluations, by)
@@ -161,7 +161,7 @@ def report(
     """Show what has left the site for each study, who has approved it, and whether the audit log is
     intact. If it is not, the exit code is 2.
     """
-    from fluffle.sites.decisions import studies_of
+    from fluffle.site.studies.approval import studies_of
 
     site = SiteFolder.read(folder)
     found = [_find(folder, study, federation)] if study else studies_of(site, federation)
@@ -183,7 +183,7 @@ def errors(
 
     release: Send exactly the text with this id to the organiser, once. Read it first.
     """
-    from fluffle.sites.decisions import BEFORE_RELEASE
+    from fluffle.site.studies.approval import BEFORE_RELEASE
 
     found = _find(folder, study, federation)
     if release:
@@ -198,7 +198,7 @@ def errors(
 
 def approved_source(site: SiteFolder, study: str, federation: str) -> tuple[Source, KeptStudy]:
     """Returns a study's code and data, and this study. Raises: UserError unless it is approved."""
-    from fluffle.worker.site.task_choice import study_source
+    from fluffle.site.studies.task_choice import study_source
 
     found = _find(site.folder, study, federation)
     data = found.here(found.kept.decision.data if found.kept.decision else "")
@@ -206,13 +206,13 @@ def approved_source(site: SiteFolder, study: str, federation: str) -> tuple[Sour
 
 
 def _find(folder: Path, digits: str, federation: str) -> SiteStudy:
-    from fluffle.sites.decisions import find_study
+    from fluffle.site.studies.approval import find_study
 
     return find_study(SiteFolder.read(folder), digits, federation)
 
 
 def _print_list(found: list[SiteStudy]) -> None:
-    from fluffle.worker.tasks.same_task import SHORT
+    from fluffle.worker.tasks.task_hash_check import SHORT
 
     width = max(len(one.kept.study.name) for one in found)
     readers = {one.federation: one for one in found}  # each log is read only once
@@ -240,7 +240,7 @@ def _show_progress(done: int, total: int) -> None:
 
 
 def _print_fit(found: SiteStudy, inputs: Inputs) -> None:
-    from fluffle.sites.review import visible
+    from fluffle.site.studies.review import visible
 
     fit = found.fit(inputs)
     for fault in (fault for one in fit.columns for fault in one.faults):
@@ -252,10 +252,10 @@ def _print_fit(found: SiteStudy, inputs: Inputs) -> None:
 
 
 def _as_json(found: SiteStudy) -> dict[str, object]:
-    from fluffle.schemas.variation import single_terms
-    from fluffle.sites.changes import differences
-    from fluffle.sites.protection import protection_lines
-    from fluffle.sites.scope import role_of, varied_lines
+    from fluffle.schemas.study.allowed_variation import single_terms
+    from fluffle.site.studies.proposal_diff import differences
+    from fluffle.site.studies.protection_text import protection_lines
+    from fluffle.site.studies.scope_text import role_of, varied_lines
 
     kept = found.kept
     study = kept.study.model_dump()

@@ -15,7 +15,7 @@ from fluffle.commands.summary import print_json
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from fluffle.sites.pooled import Pooled, PooledColumn, Spread, Total
+    from fluffle.organiser.statistics.pooling import Pooled, PooledColumn, Spread, Total
 
 _ALL = "all sites"
 _WITHHELD = "withheld"
@@ -44,9 +44,9 @@ def statistics(
     from rich.console import Console
 
     from fluffle.config.lookup import load_source
-    from fluffle.sites.pooled import Pooled
-    from fluffle.sites.pooled_encoding import is_encoded
-    from fluffle.sites.survey import ask_for_statistics
+    from fluffle.organiser.statistics.pooled_encoding import is_encoded
+    from fluffle.organiser.statistics.pooling import Pooled
+    from fluffle.organiser.statistics.requests import ask_for_statistics
 
     experiment, code = load_source(file, settings or [], os.environ)
     answers, absent = ask_for_statistics(experiment, code, url, federation, wait)
@@ -79,7 +79,7 @@ def _normalization(pooled: Pooled) -> dict[str, list[float]]:
 
 
 def _as_json(pooled: Pooled, absent: dict[str, str]) -> dict[str, Any]:
-    from fluffle.sites.pooled_encoding import arguments_of, is_encoded
+    from fluffle.organiser.statistics.pooled_encoding import arguments_of, is_encoded
 
     has_model_inputs = bool(pooled.inputs()) and not is_encoded(pooled)
     shown = {"examples", "classes", "columns"}
@@ -132,7 +132,7 @@ def _print_counts(console: Console, pooled: Pooled) -> None:
 
 
 def _print_columns(console: Console, pooled: Pooled) -> None:
-    from fluffle.sites.pooled_encoding import pooled_categories
+    from fluffle.organiser.statistics.pooled_encoding import pooled_categories
 
     if len(pooled.columns) > _SHOWN_COLUMNS:
         console.print(f"The data have {len(pooled.columns):,} columns. --json has their numbers.")
@@ -177,7 +177,7 @@ def _print_normalization(console: Console, pooled: Pooled) -> None:
 
 
 def _print_encoding(console: Console, pooled: Pooled) -> None:
-    from fluffle.sites.pooled_encoding import arguments_of, count_of_inputs
+    from fluffle.organiser.statistics.pooled_encoding import arguments_of, count_of_inputs
 
     arguments = arguments_of(pooled)
     if not arguments:

@@ -63,14 +63,19 @@ def status(
 
 def of_folder(folder: Path) -> dict[str, Any]:
     """Returns the run's status from its ledger."""
-    from fluffle.aggregator.ledger.facts.decline import decline_of
+    from fluffle.aggregator.ledger.experiment_record import trained_on
     from fluffle.aggregator.ledger.facts.failed_clients import failed_clients
+    from fluffle.aggregator.ledger.facts.quality_decline import decline_of
     from fluffle.aggregator.ledger.facts.version_sizes import small_versions
-    from fluffle.aggregator.ledger.record import trained_on
     from fluffle.aggregator.ledger.view import facts, opened
-    from fluffle.monitor.decline import decline_warning
-    from fluffle.monitor.live.reading import glimpse_in
-    from fluffle.monitor.standstill import why_it_waits, why_no_room, why_nobody_leads, why_rejected
+    from fluffle.monitor.decline_warning import decline_warning
+    from fluffle.monitor.live.run_snapshot import glimpse_in
+    from fluffle.monitor.stall_diagnosis import (
+        why_it_waits,
+        why_no_room,
+        why_nobody_leads,
+        why_rejected,
+    )
 
     with opened(folder) as ledger:
         failed = failed_clients(ledger, only_unsolved=True)
@@ -124,8 +129,8 @@ def _sizes_in(folder: Path) -> list[int]:
 
 def of_broker(url: str, federation: str) -> dict[str, Any]:
     """Returns the status from the broker, for a user who can only read."""
-    from fluffle.broker.admin.inspection import inspect_federation, last_glimpse
-    from fluffle.monitor.standstill import STOPPED, VANISHED, why_it_waits
+    from fluffle.broker.admin.federation_state import inspect_federation, last_glimpse
+    from fluffle.monitor.stall_diagnosis import STOPPED, VANISHED, why_it_waits
 
     view = inspect_federation(url, federation)
     live = last_glimpse(url, federation)
@@ -160,10 +165,10 @@ def _print_run(console: Console, run: dict[str, Any]) -> None:
     from rich.text import Text
 
     from fluffle.aggregator.ledger.facts.sites import Site
-    from fluffle.monitor.display import print_in_two_columns, with_detail
-    from fluffle.monitor.participation import failed_client_rows, small_version_rows
-    from fluffle.monitor.standstill import rejected_text, why_rejected
-    from fluffle.schemas.criterion import metric_text
+    from fluffle.monitor.participation_warnings import failed_client_rows, small_version_rows
+    from fluffle.monitor.stall_diagnosis import rejected_text, why_rejected
+    from fluffle.monitor.terminal_display import print_in_two_columns, with_detail
+    from fluffle.schemas.metrics.criterion import metric_text
     from fluffle.tabular.table import PrintedTable
     from fluffle.tabular.terminal import as_rich_table
 
@@ -214,7 +219,7 @@ def _print_site_metrics(console: Console, sites: list[dict[str, Any]]) -> None:
 
 
 def _print_broker(console: Console, broker: dict[str, Any]) -> None:
-    from fluffle.monitor.display import print_in_two_columns
+    from fluffle.monitor.terminal_display import print_in_two_columns
 
     newest = broker["newest"]
     hidden = any(one.startswith("the newest model") for one in broker["unseen"])

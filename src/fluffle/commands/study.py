@@ -53,17 +53,17 @@ def propose(
     seeds: How many seeds the sweep will have.
     """
     from fluffle.base import logs
-    from fluffle.broker.admin.post_office import letters_to_sites, send_to_sites
+    from fluffle.broker.admin.organiser_letters import letters_to_sites, send_to_sites
     from fluffle.config.lookup import changed_source, load_source
     from fluffle.config.task_defaults import warn_of_unset_keys
+    from fluffle.organiser.studies.run_series import as_first_proposed, proposals_of
     from fluffle.schemas.experiment import log as experiment_log
-    from fluffle.schemas.studies import Proposal
-    from fluffle.sites.series import as_first_proposed, proposals_of
+    from fluffle.schemas.study.proposals import Proposal
     from fluffle.sweeps.as_study import study_of_sweep
 
     with (
         logs.once_each(experiment_log),
-        logs.once_each(logging.getLogger("fluffle.sites.proposals")),
+        logs.once_each(logging.getLogger("fluffle.organiser.studies.proposals")),
     ):
         _, code = load_source(file, settings or [], os.environ)  # its errors name the file
         document, _ = changed_source(file, settings or [], os.environ)
@@ -94,10 +94,10 @@ def retract(
 
     study: The study's hash, or at least its first 12 digits.
     """
-    from fluffle.broker.admin.post_office import send_to_sites
-    from fluffle.schemas.studies import Retraction
-    from fluffle.sites.proposals import polls, without_proposal
-    from fluffle.worker.tasks.same_task import SHORT
+    from fluffle.broker.admin.organiser_letters import send_to_sites
+    from fluffle.organiser.studies.proposals import polls, without_proposal
+    from fluffle.schemas.study.proposals import Retraction
+    from fluffle.worker.tasks.task_hash_check import SHORT
 
     found = polls(url, federation)
     known = {poll.study.sha256: poll.answers for poll in found}
@@ -123,10 +123,10 @@ def status(
     url: options.BrokerUrl, federation: str = "fluffle", json: options.OneObject = False
 ) -> None:
     """Show the proposed studies, what each site has decided, and its newest released error."""
-    from fluffle.broker.admin.post_office import letters_from_sites
-    from fluffle.schemas.studies import ReleasedError
-    from fluffle.sites.proposals import NO_ANSWER, polls, without_proposal
-    from fluffle.worker.tasks.same_task import SHORT
+    from fluffle.broker.admin.organiser_letters import letters_from_sites
+    from fluffle.organiser.studies.proposals import NO_ANSWER, polls, without_proposal
+    from fluffle.schemas.study.proposals import ReleasedError
+    from fluffle.worker.tasks.task_hash_check import SHORT
 
     found = polls(url, federation)
     others = without_proposal(url, federation, found)

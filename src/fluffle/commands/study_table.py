@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluffle.base.errors import UserError, needs
-from fluffle.base.outputs import may_replace, trying_to
+from fluffle.base.output_files import may_replace, trying_to
 from fluffle.commands import options
 
 if TYPE_CHECKING:
-    from fluffle.results.study.choice import ChosenVersion
-    from fluffle.results.study.table import StudyResult
-    from fluffle.runner.assessing import Inquiry
+    from fluffle.organiser.study_table.assessment import Inquiry
+    from fluffle.organiser.study_table.model_selection import ChosenVersion
+    from fluffle.organiser.study_table.rows import StudyResult
 
 _log = logging.getLogger(__name__)
 
@@ -51,9 +51,9 @@ def table(
     data: For a simulation: the place of its data, if they have moved.
     """
     from fluffle.base.logs import to_stderr, written_by
-    from fluffle.results.study.choice import choices_among
-    from fluffle.results.study.table import StudyResult
-    from fluffle.runner.assessing import Inquiry
+    from fluffle.organiser.study_table.assessment import Inquiry
+    from fluffle.organiser.study_table.model_selection import choices_among
+    from fluffle.organiser.study_table.rows import StudyResult
     from fluffle.schemas.tables.participation import SITE_NAME
     from fluffle.sweeps.plan import is_sweep
     from fluffle.sweeps.results import run_folders
@@ -89,7 +89,7 @@ def table(
 
 
 def _assess(version: ChosenVersion, inquiry: Inquiry, data: Path | None) -> None:
-    from fluffle.runner.assessing import assess_simulated
+    from fluffle.organiser.study_table.assessment import assess_simulated
 
     is_due = inquiry.again or inquiry.further or not version.findings()
     if not version.experiment.residents:
@@ -106,7 +106,7 @@ def _assess(version: ChosenVersion, inquiry: Inquiry, data: Path | None) -> None
 
 
 def _write(results: Sequence[StudyResult], kind: str, out: Path | None) -> str | None:
-    from fluffle.results.study.texts import rows_of, table_of
+    from fluffle.organiser.study_table.columns_and_caption import rows_of, table_of
     from fluffle.tabular.formats import (
         PAPER_FORMATS,
         export_rows,
@@ -121,7 +121,7 @@ def _write(results: Sequence[StudyResult], kind: str, out: Path | None) -> str |
 def _draw(results: Sequence[StudyResult], folder: Path) -> None:
     try:
         with needs("report", "The figures need {}"):
-            from fluffle.results.report.study_figures import save_study_figures
+            from fluffle.report.study_figures import save_study_figures
         with trying_to(f"write the figures to {folder}"):
             folder.mkdir(exist_ok=True)
             names = [name for one in results for name, _ in save_study_figures(one, folder)]

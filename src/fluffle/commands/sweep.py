@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fluffle.base.command_lines import to_paste
 from fluffle.base.errors import UserError
-from fluffle.base.invocation import to_paste
 from fluffle.base.toml_text import from_toml
 from fluffle.commands import options
 from fluffle.commands.summary import STOPPED, print_json

@@ -76,18 +76,18 @@ def _check(folder: Path, replay: bool, said: list[str]) -> list[str]:
 
 def _check_broker(folder: Path, url: str, federation: str, said: list[str]) -> list[str]:
     from fluffle.aggregator.ledger.view import opened
-    from fluffle.aggregator.verify import live
-    from fluffle.broker.admin.inspection import inspect_federation
+    from fluffle.aggregator.verify import broker_state
+    from fluffle.broker.admin.federation_state import inspect_federation
 
     view = inspect_federation(url, federation)
     with opened(folder) as ledger:
-        problems = list(live.wrong_at_broker(ledger, view))
-        end = live.unpublished_end(ledger, view)
+        problems = list(broker_state.wrong_at_broker(ledger, view))
+        end = broker_state.unpublished_end(ledger, view)
         if end is not None:  # the run may have ended between the two reads
             view = inspect_federation(url, federation)
-            end = live.unpublished_end(ledger, view)
+            end = broker_state.unpublished_end(ledger, view)
         problems += [] if end is None else [end]
         if not problems:
             said.append(f"ok: no problem is visible at {view.where}:")
-        said += [f"  {line}" for line in live.seen_at_broker(ledger, view)]
+        said += [f"  {line}" for line in broker_state.seen_at_broker(ledger, view)]
     return problems

@@ -44,11 +44,11 @@ def watch(
             )
     with needs("watch", "The page needs {}"):
         from fluffle.monitor.live.server import LiveServer
-    from fluffle.monitor.live.runs import Runs
+    from fluffle.monitor.live.run_discovery import Runs
 
     federations = []
     if url:
-        from fluffle.monitor.live.onlooker import Onlooker
+        from fluffle.monitor.live.broker_reader import Onlooker
 
         federations = [Onlooker(url, name) for name in options.federations_of(federation)]
     server = LiveServer(Runs(folders, federations), port, address)

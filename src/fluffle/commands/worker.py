@@ -15,7 +15,7 @@ from fluffle.commands import options
 from fluffle.schemas import UserError
 
 if TYPE_CHECKING:
-    from fluffle.commands.reside import SiteOptions
+    from fluffle.commands.site_join import SiteOptions
 
 _log = logging.getLogger(__name__)
 
@@ -79,8 +79,8 @@ def worker(
     accept_changes: With --hosts: let a host train although its data differ from those here.
     """
     from fluffle.worker.datasets.cache import state_folder
-    from fluffle.worker.engines.hardware import REQUIRE_GPU, take_gpu
-    from fluffle.worker.services.client_state import ClientStates
+    from fluffle.worker.engines.device_choice import REQUIRE_GPU, take_gpu
+    from fluffle.worker.services.client_state_store import ClientStates
 
     if require_gpu:
         os.environ[REQUIRE_GPU] = "1"
@@ -115,7 +115,7 @@ def worker(
             raise UserError(
                 "--client-id: a site trains on real data and cannot use --simulate-devices"
             )
-        from fluffle.commands.reside import SiteOptions
+        from fluffle.commands.site_join import SiteOptions
 
         site = SiteOptions(
             client=client_id,
@@ -134,13 +134,13 @@ def worker(
     from fluffle.broker.trace_settings import traced
     from fluffle.broker.tracing import OFF
     from fluffle.commands.service import connect, default_name, may_leave_early, metrics_at, serve
-    from fluffle.monitor.metrics import WorkerMetrics
+    from fluffle.monitor.prometheus import WorkerMetrics
     from fluffle.schemas.tables.training import ENGINES_WITH_LANES
     from fluffle.worker.engines.runtime import configure, import_keras_ahead
-    from fluffle.worker.services.journal import Journal
+    from fluffle.worker.services.answer_journal import Journal
     from fluffle.worker.services.shutdown import Shutdown
     from fluffle.worker.services.slot import SlotContext
-    from fluffle.worker.services.turnstile import Turnstile
+    from fluffle.worker.services.turn_limiter import Turnstile
     from fluffle.worker.services.worker import Fleet, WorkerService
 
     engine = ENGINES_WITH_LANES[0] if lanes else None
@@ -194,10 +194,10 @@ def _reside(
 ) -> None:
     """Take part as a site without a policy file."""
     from fluffle.broker.trace_settings import wanted
-    from fluffle.commands.reside import reside
-    from fluffle.worker.services.journal import Journal
-    from fluffle.worker.site.gate import Gate
-    from fluffle.worker.site.policy import Helper, OpenPolicy
+    from fluffle.commands.site_join import reside
+    from fluffle.site.gate.gate import Gate
+    from fluffle.site.policy.rules import Helper, OpenPolicy
+    from fluffle.worker.services.answer_journal import Journal
 
     site.check()
     if helper_key and not re.fullmatch("[0-9a-f]{64}", helper_key):
@@ -215,7 +215,7 @@ def _reside(
 def _signing_key(file: Path) -> bytes:
     """Read the key from this file, or create it."""
     from fluffle.base.key_file import private_key
-    from fluffle.schemas.masking import signer_key
+    from fluffle.schemas.secure_masks import signer_key
 
     try:
         key = private_key(file)

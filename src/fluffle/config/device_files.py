@@ -27,8 +27,8 @@ from fluffle.schemas.tables.device_tables import (
     is_span,
     text_of,
 )
-from fluffle.worker.files.cells import Unclear, evidence, plain
-from fluffle.worker.files.sheets import TOTAL
+from fluffle.worker.files.table_formats.cell_parsing import Unclear, evidence, plain
+from fluffle.worker.files.table_formats.sheet import TOTAL
 
 _MAX_BYTES = 32 * MIB
 _DELIMITERS = (",", ";", "\t")

@@ -16,9 +16,9 @@ from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
+from fluffle.base.command_lines import to_install
 from fluffle.base.cores import cores
-from fluffle.base.durable import sync
-from fluffle.base.invocation import to_install
+from fluffle.base.durable_files import sync
 from fluffle.base.memory import memory
 from fluffle.base.sizes import GB, human_bytes
 from fluffle.doctor.finding import Finding
@@ -125,7 +125,7 @@ def find_gpu() -> Finding:
 
 def _other_gpu() -> Finding:
     """Returns Apple's or AMD's GPU, which only PyTorch uses."""
-    from fluffle.worker.engines.gpus import amd_library
+    from fluffle.worker.engines.gpu_discovery import amd_library
 
     name = ""
     may_have_one = platform.system() == "Darwin" or amd_library() is not None

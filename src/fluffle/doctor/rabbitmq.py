@@ -42,7 +42,7 @@ _ADVICE: Mapping[type[UserError], str] = {
 
 def find_server() -> Finding:
     """Returns whether ``--broker local`` can start a RabbitMQ server on this machine."""
-    from fluffle.broker.admin.node import find_server as look
+    from fluffle.broker.admin.private_server import find_server as look
 
     try:
         scripts = look()
@@ -69,7 +69,7 @@ def find_broker(url: str, federation: str, parameters: int = 0) -> Finding:
         text = "not checked, because no URL was given"
         return Finding("broker", "note", text, "fluffle doctor --broker amqp://…", {"url": False})
     from fluffle.broker.admin.probe import COMMON_LIMIT, probe
-    from fluffle.broker.rabbitmq.explain import unsupported_streams
+    from fluffle.broker.rabbitmq.amqp.error_messages import unsupported_streams
 
     try:
         size = parameters * 4 + MAX_HEAD_BYTES if parameters else 0
@@ -134,9 +134,9 @@ def find_settings(url: str, federation: str, api: str) -> Finding:
     if not url:
         facts = {"seen": False, "dangers": []}
         return Finding("settings", "note", "not checked, because no URL was given", facts=facts)
-    from fluffle.broker.admin.dangers import api_of, dangers
-    from fluffle.broker.admin.management import Management
-    from fluffle.broker.rabbitmq.address import alternatives, authority_of, parameters_of
+    from fluffle.broker.admin.management_api import Management
+    from fluffle.broker.admin.unsafe_settings import api_of, dangers
+    from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, authority_of, parameters_of
 
     try:
         vhost = parameters_of(alternatives(url)[0]).virtual_host

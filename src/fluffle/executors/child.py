@@ -12,7 +12,7 @@ from multiprocessing.connection import Connection
 from typing import NamedTuple
 
 from fluffle.base.signals import end_with
-from fluffle.executors.parcels import answer, receive
+from fluffle.executors.pickling import answer, receive
 from fluffle.executors.shared_memory import Place, SharedMemory
 
 

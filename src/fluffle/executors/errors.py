@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from fluffle.base.errors import UserError, origin_of
-from fluffle.base.own_frames import keep_own_frames, own_frames
+from fluffle.base.user_frames import keep_own_frames, own_frames
 
 
 class Broken(UserError, BrokenExecutor):

@@ -26,7 +26,7 @@ from fluffle.base.errors import describe
 from fluffle.executors.child import Ticket, outlive_sigterm
 from fluffle.executors.errors import Broken
 from fluffle.executors.interface import RemoteExecutor, settle
-from fluffle.executors.parcels import Commons, Parcel, pack
+from fluffle.executors.pickling import Commons, Parcel, pack
 from fluffle.executors.shared_memory import Place, SharedMemory
 
 _log = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ import tempfile
 from collections import defaultdict, deque
 from typing import Any, NamedTuple
 
-from fluffle.executors.parcels import Parcel, unpack
+from fluffle.executors.pickling import Parcel, unpack
 
 #: Linux's function for a file in memory. Some builds of Python lack ``os.memfd_create``, although
 #: the system has it. None on macOS.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fluffle.flower.sent import RUN_CONFIG, Sent
+from fluffle.flower.task_parameters import RUN_CONFIG, Sent
 from fluffle.schemas import Experiment
 
 

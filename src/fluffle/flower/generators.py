@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from fluffle.base.generators import seed_for_good, seed_frameworks
+from fluffle.base.global_random import seed_for_good, seed_frameworks
 
 _ALONE = threading.RLock()
 _here = threading.local()

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from numbers import Real
 from typing import Any
 
-from fluffle.schemas.fields import MAX_METRICS
+from fluffle.schemas.wire.field_types import MAX_METRICS
 
 #: The prefix of the metrics that clients measure.
 OF_CLIENTS = "clients_"

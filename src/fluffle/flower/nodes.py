@@ -14,9 +14,9 @@ from fluffle.flower.apps import load, naming
 from fluffle.flower.generators import alone, seed_of
 from fluffle.flower.privacy import has_noisy_mod
 from fluffle.flower.releases import Context, Message, RecordDict, packed, unpacked
-from fluffle.flower.wire import message_of, tensors_of
+from fluffle.flower.serialisation import message_of, tensors_of
 from fluffle.schemas import Tensors, UserError
-from fluffle.worker.engines.arrays.generators import has_noisy_library
+from fluffle.worker.engines.arrays.seeding import has_noisy_library
 
 #: The ids 0 and 1 belong to Flower's server.
 _FIRST_NODE = 2

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.invocation import to_install
+from fluffle.base.command_lines import to_install
 from fluffle.schemas import UserError
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"  # also for processes that this one starts

@@ -7,11 +7,11 @@ import logging
 from fluffle.aggregator.ledger.provenance import is_led_by_app
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.flower.apps import table_at
-from fluffle.flower.grid.hosting import run_on_grid
+from fluffle.flower.grid.server_app import run_on_grid
 from fluffle.flower.replaced.running import run_replaced
 from fluffle.flower.replaced.strategies import NAMED
-from fluffle.flower.request import Request
-from fluffle.results.run import Run
+from fluffle.flower.run_options import Request
+from fluffle.run_object import Run
 from fluffle.runner.launch import expect_run_in
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.training import ENGINE_NAMES

@@ -15,15 +15,15 @@ from fluffle.flower.earlier import stored_config
 from fluffle.flower.generators import alone, noise_repeats, seed_of
 from fluffle.flower.metrics import of_evaluation
 from fluffle.flower.nodes import Nodes
+from fluffle.flower.replaced.captured_strategy import Started
 from fluffle.flower.replaced.messages import Arrays, Format, ask, config_in, to_train, trained
-from fluffle.flower.replaced.serving import started_here
-from fluffle.flower.replaced.started import Started
-from fluffle.flower.sent import Sent
-from fluffle.flower.wire import message_among
+from fluffle.flower.replaced.server_app import started_here
+from fluffle.flower.serialisation import message_among
+from fluffle.flower.task_parameters import Sent
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import UserError
 from fluffle.schemas.tensors import tensors_sha256
-from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.array_task import ArrayTask
 
 
 class FlowerTask(ArrayTask):

@@ -16,11 +16,11 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
-from fluffle.base.durable import make_folders, sync_folder
-from fluffle.base.journal_mode import journal_mode
+from fluffle.base.durable_files import make_folders, sync_folder
 from fluffle.base.key_file import private_key
+from fluffle.base.sqlite_journal_mode import journal_mode
 from fluffle.schemas import UserError
-from fluffle.schemas.masking import Member, public_key
+from fluffle.schemas.secure_masks import Member, public_key
 
 LEDGER = "helper.sqlite"
 KEY = "helper.key"

@@ -32,8 +32,15 @@ from fluffle.broker.transport import HelperPort
 from fluffle.helper.ledger import HelperLedger
 from fluffle.schemas import DecodeError, Experiment, Masks, UnmaskRequest, UserError
 from fluffle.schemas.codec import one_line
-from fluffle.schemas.masking import Member, Sealed, blur, mask_sum, require_cryptography, set_digest
-from fluffle.schemas.tables.secure import SecureTable
+from fluffle.schemas.secure_masks import (
+    Member,
+    Sealed,
+    blur,
+    mask_sum,
+    require_cryptography,
+    set_digest,
+)
+from fluffle.schemas.tables.secure_aggregation import SecureTable
 from fluffle.schemas.tensors import Array, Tensors
 
 _log = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from fluffle.base.errors import UserError
-from fluffle.base.outputs import trying_to
-from fluffle.hosts.destinations import Destination
-from fluffle.hosts.host import Host
+from fluffle.base.output_files import trying_to
+from fluffle.hosts.host_supervisor import Host
+from fluffle.hosts.hosts_file import Destination
 from fluffle.hosts.job import Job
 
 #: How long a run waits after it has lost its last host, in seconds.

@@ -13,16 +13,16 @@ from pathlib import Path
 from fluffle.base import logs
 from fluffle.base.errors import UserError
 from fluffle.base.sizes import human_bytes
-from fluffle.hosts import trees
+from fluffle.hosts import copied_files
+from fluffle.hosts.copied_files import Tree
 from fluffle.hosts.packages import Packages, packages_for
 from fluffle.hosts.preflight import Expected
-from fluffle.hosts.trees import Tree
 from fluffle.hosts.tunnel import Tunnel
 from fluffle.plugins.user_code import place_of
 from fluffle.schemas import Plan
 from fluffle.worker import datasets
 from fluffle.worker.engines import onednn
-from fluffle.worker.engines.hardware import REQUIRE_GPU
+from fluffle.worker.engines.device_choice import REQUIRE_GPU
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.tasks.registry import DATA, given_data
@@ -95,21 +95,21 @@ def job_for(
     Raises: UserError.
     """
     plan = expected.plan
-    copied = [trees.of_fluffle()]
+    copied = [copied_files.of_fluffle()]
     data = given_data()
     own = None
     if project is not None:
-        own = trees.of_project(project, [*without, *tunnel.secrets])
+        own = copied_files.of_project(project, [*without, *tunnel.secrets])
         for name in classes:
             _check_is_copied(name, project, own)
-        if data and (inside := trees.name_in(own, project, data)):
+        if data and (inside := copied_files.name_in(own, project, data)):
             own = replace(own, variables={**own.variables, DATA: inside})
             data = None
         copied.append(own)
     if datasets.fetched:
-        copied.append(trees.of_data_sets([one for one in datasets.fetched if one.is_dir()]))
+        copied.append(copied_files.of_data_sets([one for one in datasets.fetched if one.is_dir()]))
     if tunnel.authority is not None:
-        copied.append(trees.of_authority(tunnel.authority))
+        copied.append(copied_files.of_authority(tunnel.authority))
     _log.info("Each host gets what it lacks of: %s.", "; ".join(map(_with_size, copied)))
     if own is not None:
         _log.info("Hosts get neither the project's hidden files nor your environment variables.")

@@ -16,11 +16,11 @@ from packaging.utils import canonicalize_name
 
 from fluffle.base.errors import UserError
 from fluffle.base.packages import REQUIREMENTS, TENSORFLOW, lack_of, packages_of
-from fluffle.hosts.trees import Tree
+from fluffle.hosts.copied_files import Tree
 from fluffle.schemas import Plan
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.language.task import LanguageTask
-from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.registry import TASKS, load_task
 
 _EXTRA = re.compile(r"""extra == ["']([\w-]+)["']""")

@@ -19,13 +19,13 @@ from fluffle.base.errors import UserError, printable
 from fluffle.base.packages import lack_of
 from fluffle.plugins.registry import usual_code
 from fluffle.schemas import Plan
-from fluffle.schemas.provenance import DataDescription
-from fluffle.worker.data.readings import reading_as
-from fluffle.worker.engines.gpus import gpus
-from fluffle.worker.engines.hardware import use_device
+from fluffle.schemas.metadata.provenance import DataDescription
+from fluffle.worker.data.stored_readings import reading_as
+from fluffle.worker.engines.device_choice import use_device
+from fluffle.worker.engines.gpu_discovery import gpus
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.tasks import registry
-from fluffle.worker.tasks.description import describe
+from fluffle.worker.tasks.data_description import describe
 from fluffle.worker.tasks.task import examples_of
 
 log = logging.getLogger(__name__)

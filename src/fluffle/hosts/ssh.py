@@ -18,7 +18,7 @@ from typing import IO
 
 from fluffle.base.errors import UserError, printable
 from fluffle.hosts import agent
-from fluffle.hosts.destinations import Destination
+from fluffle.hosts.hosts_file import Destination
 
 #: These replace the user's settings. All others apply, such as keys, jump hosts and known hosts.
 _SETTINGS = (

@@ -5,7 +5,12 @@ from __future__ import annotations
 from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
 from fluffle.base.errors import UserError
-from fluffle.broker.rabbitmq.address import alternatives, authority_of, parameters_of, secrets_of
+from fluffle.broker.rabbitmq.amqp.broker_url import (
+    alternatives,
+    authority_of,
+    parameters_of,
+    secrets_of,
+)
 
 #: Parameters of a URL that name files of the centre.
 _FILES = ("cacertfile", "password_file")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from fluffle.aggregator.coordinator.site_means import mean
+from fluffle.aggregator.coordinator.site_metric_means import mean
 from fluffle.aggregator.ledger.facts.sites import Site
-from fluffle.schemas.criterion import metric_text
+from fluffle.schemas.metrics.criterion import metric_text
 from fluffle.tabular.table import PrintedTable
 
 #: The largest number of metrics that get a column.

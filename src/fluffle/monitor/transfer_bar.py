@@ -10,7 +10,7 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
-from fluffle.schemas.progress import Progress
+from fluffle.schemas.wire.transfer_progress import Progress
 
 
 @contextmanager

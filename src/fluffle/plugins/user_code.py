@@ -29,7 +29,7 @@ from pathlib import Path
 from types import ModuleType
 
 from fluffle.base.errors import UserError, causes_of, contained, describe
-from fluffle.base.own_frames import OWN_MODULE
+from fluffle.base.user_frames import OWN_MODULE
 from fluffle.plugins.earlier import import_hint
 
 #: The prefix of names for classes that were defined in this process.

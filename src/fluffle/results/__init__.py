@@ -1,1 +1,1 @@
-"""A run's folder and what is made from it: objects, tables, exports and reports."""
+"""Reads a run's folder, and makes models, tables and exports from it."""

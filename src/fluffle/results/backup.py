@@ -12,15 +12,15 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from fluffle.aggregator.ledger.checksum import SEAL
+from fluffle.aggregator.ledger.copy_ledger import copy_ledger
 from fluffle.aggregator.ledger.disk import cannot_write
-from fluffle.aggregator.ledger.duplicate import copy_ledger
-from fluffle.aggregator.ledger.leftovers import newer_models
+from fluffle.aggregator.ledger.orphan_files import newer_models
 from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES
-from fluffle.aggregator.ledger.seal import SEAL
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.verify import damage
 from fluffle.schemas import UserError
-from fluffle.schemas.run_status import LIVE
+from fluffle.schemas.wire.run_status import LIVE
 
 #: How many times to try to copy an active run.
 TRIES = 5

@@ -10,12 +10,12 @@ from statistics import fmean
 from pydantic import BaseModel, Field, ValidationError
 
 from fluffle.aggregator.ledger.reader import LedgerReader
-from fluffle.base.durable import replace_file
-from fluffle.base.invocation import to_paste
-from fluffle.base.outputs import trying_to
+from fluffle.base.command_lines import to_paste
+from fluffle.base.durable_files import replace_file
+from fluffle.base.output_files import trying_to
 from fluffle.schemas import UserError
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.spread import MEASURES
+from fluffle.schemas.metrics.client_spread import MEASURES
 from fluffle.tabular.rows import Row
 
 _log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import opened
-from fluffle.base.durable import replace_file
+from fluffle.base.durable_files import replace_file
 from fluffle.results.baselines import baselines_of
 from fluffle.results.clients_file import CLIENTS, TEST, stored_rows
 from fluffle.schemas import Plan, Tensors, UserError
@@ -38,7 +38,7 @@ def save_client_results(
     """
     from fluffle.results.export import read_weights
     from fluffle.worker.engines.registry import make_trainer
-    from fluffle.worker.tasks.by_client import client_names, has_own_tests
+    from fluffle.worker.tasks.per_client_metrics import client_names, has_own_tests
     from fluffle.worker.tasks.registry import load_task, users_code
 
     try:
@@ -87,7 +87,7 @@ def measure_clients(
 ) -> dict[int, dict[str, float]]:
     """Returns a model's metrics for each client that can be measured. Raises: as ``evaluate``."""
     from fluffle.worker.engines.arrays.trainer import ArrayTrainer
-    from fluffle.worker.services.answers import defined, numbers
+    from fluffle.worker.services.turn_answers import defined, numbers
     from fluffle.worker.training.model_trainer import ModelTrainer
 
     each = {}

@@ -24,10 +24,10 @@ from fluffle.aggregator.ledger.facts.history import history
 from fluffle.aggregator.ledger.reader import LedgerReader
 from fluffle.aggregator.ledger.view import opened
 from fluffle.aggregator.strategies.base import model_of
-from fluffle.base.outputs import may_replace, trying_to
+from fluffle.base.output_files import may_replace, trying_to
 from fluffle.base.sizes import human_bytes
 from fluffle.results.clients_file import number_of
-from fluffle.results.model import (
+from fluffle.results.model_loading import (
     Places,
     encoding_of_run,
     engine_of_run,
@@ -39,14 +39,14 @@ from fluffle.results.model import (
 )
 from fluffle.results.torch_module import store_module
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
-from fluffle.schemas.client_states import unpacked_state
-from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.provenance import ExampleFacts
+from fluffle.schemas.metadata.provenance import ExampleFacts
+from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.tensors import FROZEN, model_groups
+from fluffle.schemas.weights.client_states import unpacked_state
 from fluffle.tabular.csv import as_csv
 from fluffle.worker.engines.model_files import ADAPTER, ADAPTER_CONFIG, BEST, saves_trained
-from fluffle.worker.services.client_state import STATES, ClientStates
+from fluffle.worker.services.client_state_store import STATES, ClientStates
 from fluffle.worker.tasks.named_arrays import readable, write_npz
 
 if TYPE_CHECKING:
@@ -299,7 +299,7 @@ def _write_names(model: Path, facts: ExampleFacts | None, task: Task | None = No
 
     task: its own names are used if there are no facts.
     """
-    from fluffle.worker.data.declared import names_of
+    from fluffle.worker.data.declared_classes import names_of
 
     if facts is not None:
         names = facts.model_dump(include={"columns", "classes", "units"})
@@ -344,7 +344,7 @@ def _write_model(
     from fluffle.worker.engines.runtime import configure
 
     configure(1, weights.experiment.training.engine)
-    from fluffle.worker.tasks.description import describe
+    from fluffle.worker.tasks.data_description import describe
     from fluffle.worker.tasks.registry import users_code
 
     with plan_of_run(weights.folder, places) as plan:
@@ -385,7 +385,7 @@ def _write_model(
 
 def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
     """Returns whether the task can read test examples, and whether they are those of the run."""
-    from fluffle.worker.data.facts import facts_of
+    from fluffle.worker.data.fingerprints import facts_of
     from fluffle.worker.tasks.task import examples_of
 
     with suppress(Exception):  # a model is exported without its data, too
@@ -395,7 +395,7 @@ def _has_test_examples(task: Task, facts: ExampleFacts | None) -> bool:
 
 
 def _write_confusion(model: keras.Model, plan: Plan, weights: Weights) -> None:
-    from fluffle.worker.training.confusion import confusion
+    from fluffle.worker.training.confusion_matrix import confusion
 
     if weights.version == weights.last:
         _write_counts(confusion(model, plan), weights)

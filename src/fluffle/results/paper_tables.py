@@ -14,12 +14,12 @@ from dataclasses import replace
 from fluffle.base.durations import seconds_unit
 from fluffle.base.sizes import bytes_unit
 from fluffle.config.differences import shown
-from fluffle.results.measure import are_alike
-from fluffle.results.variants import CODE_HASH, DATA_HASH
+from fluffle.results.code_variants import CODE_HASH, DATA_HASH
+from fluffle.results.result_scope import are_alike
 from fluffle.schemas import UserError
-from fluffle.schemas.criterion import NAMED, SITE_MEAN
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.tables.data import FOLD
+from fluffle.schemas.metrics.criterion import NAMED, SITE_MEAN
+from fluffle.schemas.tables.task_and_partition import FOLD
 from fluffle.tabular.rows import Row, columns
 from fluffle.tabular.table import PrintedCell, PrintedColumn, PrintedTable
 

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fluffle.base.errors import needs
 from fluffle.plugins.user_code import HERE
-from fluffle.results.model import (
+from fluffle.results.model_loading import (
     Places,
     engine_of_run,
     last_stage,
@@ -21,12 +21,12 @@ from fluffle.results.model import (
     task_of,
 )
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.provenance import ExampleFacts
-from fluffle.worker.data.structure import mapped
+from fluffle.schemas.metadata.provenance import ExampleFacts
+from fluffle.worker.data.nested_arrays import mapped
 from fluffle.worker.language.inference import classified, generated
 from fluffle.worker.language.task import LanguageTask
-from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.description import facts_without_sites
+from fluffle.worker.tasks.array_task import ArrayTask
+from fluffle.worker.tasks.data_description import facts_without_sites
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 
@@ -58,7 +58,7 @@ def predictions(
             "a change. Prepare the inputs yourself, and pass them to run.model."
         )
     with needs("data", "reading tables needs pyarrow"):
-        from fluffle.worker.files.new_rows import inputs_of
+        from fluffle.worker.files.prediction_rows import inputs_of
     declared = [column.name for column in plan.task.columns or ()]
     x = inputs_of(table, encoding, facts.summaries if facts else {}, declared, **form)
     is_empty = np.isnan(x[:, 0])

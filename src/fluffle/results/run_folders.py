@@ -15,14 +15,14 @@ from typing import Any
 from filelock import FileLock, Timeout
 
 from fluffle.aggregator.ledger.disk import cannot_write, make_folder
-from fluffle.aggregator.ledger.leftovers import refuse_without_run
+from fluffle.aggregator.ledger.orphan_files import refuse_without_run
 from fluffle.aggregator.ledger.reader import LEDGER, NoRun
 from fluffle.aggregator.ledger.rollback import ROLLBACK
 from fluffle.aggregator.ledger.summary import SUMMARY, not_begun, summarise
 from fluffle.aggregator.ledger.view import opened
 from fluffle.helper.service import FOLDER as HELPER
 from fluffle.schemas import UserError
-from fluffle.worker.services.client_state import STATES
+from fluffle.worker.services.client_state_store import STATES
 
 #: The folder for the queues of ``--broker local``, in the run folder.
 NODE = "rabbitmq"

@@ -11,11 +11,11 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.durable import replace_file
+from fluffle.base.durable_files import replace_file
 from fluffle.base.errors import describe
 from fluffle.plugins.user_code import HERE, as_registered
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.tables.data import TaskTable
+from fluffle.schemas.tables.task_and_partition import TaskTable
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import FROZEN
 
@@ -74,7 +74,7 @@ def _freeze_as_in_run(model: Any, plan: Plan, sent: Tensors, file: Path) -> None
     come from the run's file with the whole model, if there is one.
     """
     from fluffle.worker.tasks.named_arrays import tensor_name
-    from fluffle.worker.training.travel import grouped
+    from fluffle.worker.training.weight_selection import grouped
 
     if FROZEN in sent and file.exists():
         from safetensors.torch import load_file

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import numpy as np
 
-from fluffle.aggregator.ledger.facts.client_rows import client_rows
+from fluffle.aggregator.ledger.facts.client_contributions import client_rows
 from fluffle.aggregator.ledger.provenance import change_of
 from fluffle.aggregator.ledger.view import Facts, facts, opened, recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.results.baselines import ALONE, FEDERATED, POOLED, Baseline, Baselines, Metrics
 from fluffle.results.client_results import has_results_by_client, measure_clients
-from fluffle.results.model import Places, last_stage, plan_of_run
+from fluffle.results.model_loading import Places, last_stage, plan_of_run
 from fluffle.results.paper_tables import TRAINED_AS
 from fluffle.runner.initial_weights import began_with, fitted, initial_weights
 from fluffle.runner.launch import described, expect_run_in
@@ -28,12 +28,12 @@ from fluffle.tabular.rows import Row
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.files.understood import several
-from fluffle.worker.services.answers import defined, numbers
-from fluffle.worker.tasks.pooling import CannotPool, pooled
+from fluffle.worker.files.reading_summary import several
+from fluffle.worker.services.turn_answers import defined, numbers
+from fluffle.worker.tasks.pooled_baseline import CannotPool, pooled
 from fluffle.worker.tasks.registry import data_at, load_task, prepare, users_code
-from fluffle.worker.training.alone import plan_alone, train_alone
 from fluffle.worker.training.interface import Job, Scope, TrainingResult
+from fluffle.worker.training.local_baseline import plan_alone, train_alone
 
 _log = logging.getLogger(__name__)
 

@@ -22,18 +22,18 @@ from fluffle.aggregator.ledger.view import opened, recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import model_of
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.base.invocation import to_install
+from fluffle.base.command_lines import to_install
 from fluffle.base.logs import as_python_warnings
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import usual_code
 from fluffle.runner.child_process import Answer, apart
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.codec import unpack
-from fluffle.schemas.encoding import ENCODING_SUFFIX, Encoding
+from fluffle.schemas.metadata.table_encoding import ENCODING_SUFFIX, Encoding
 from fluffle.schemas.tables.columns import encoding_of, features_of, with_scales_of
 from fluffle.schemas.tensors import DTYPES, dtype_name, is_float, spec, tensors_sha256
-from fluffle.worker.data.comparison import compare
 from fluffle.worker.data.description import Description
+from fluffle.worker.data.description_diff import compare
 from fluffle.worker.engines.model_files import names_adapter
 from fluffle.worker.tasks.named_arrays import (
     STATE_DICT_FILES,

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.base.logs import as_python_warnings
 from fluffle.base.memory import release_memory
-from fluffle.results.heatmap import describe
+from fluffle.results.label_heatmap import describe
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, transforms
 from fluffle.schemas.tensors import FROZEN
 
 if TYPE_CHECKING:
     from fluffle.aggregator.run_context import RunContext
-    from fluffle.monitor.display import Display
+    from fluffle.monitor.terminal_display import Display
     from fluffle.monitor.tracking import Tracker
     from fluffle.worker.datasets.recipe import Progress
-    from fluffle.worker.engines.reuse import Trainers
+    from fluffle.worker.engines.trainer_reuse import Trainers
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ def same_task(run: RunContext, placement: Placement) -> Iterator[None]:
 def _warn_if_not_compared(run: RunContext) -> None:
     """Without a trial, only the text of a script's class is compared, and not what it reads."""
     from fluffle.plugins.user_code import HERE
-    from fluffle.results.model import last_stage
+    from fluffle.results.model_loading import last_stage
 
     place, _, task = run.experiment.task.name.partition(":")
     if place != HERE or run.trial or run.accept_changes or not last_stage(run.folder).code:
@@ -86,9 +86,9 @@ def _warn_if_not_compared(run: RunContext) -> None:
 @contextmanager
 def _as_before(run: RunContext) -> Iterator[RunContext]:
     """Inside this context, readers read the files as they did for the run in the folder."""
-    from fluffle.aggregator.ledger.record import first_start
-    from fluffle.results.model import last_stage
-    from fluffle.worker.data.readings import reading_as
+    from fluffle.aggregator.ledger.experiment_record import first_start
+    from fluffle.results.model_loading import last_stage
+    from fluffle.worker.data.stored_readings import reading_as
     from fluffle.worker.tasks.registry import given_data, use
 
     use()
@@ -111,19 +111,19 @@ def checked(
     fetching: shows the download of a data set.
     """
     from fluffle.aggregator.ledger.provenance import named_classes
+    from fluffle.aggregator.strategies.divergence_warnings import warn_if_unstable
     from fluffle.aggregator.strategies.registry import make_strategy
-    from fluffle.aggregator.strategies.stability import warn_if_unstable
     from fluffle.plugins.code_files import files_of
     from fluffle.results.run_folders import check_folder
-    from fluffle.runner.affordable import affordable
     from fluffle.runner.choose_engine import keeping_state, log_choice, resolved
+    from fluffle.runner.default_process_count import affordable
     from fluffle.runner.initial_weights import (
         check_began_with,
         fitted,
         initial_weights,
         warn_of_other_inputs,
     )
-    from fluffle.runner.measuring import check_measuring
+    from fluffle.runner.metric_warnings import check_measuring
     from fluffle.worker.engines import onednn
     from fluffle.worker.engines.dry_run import check
     from fluffle.worker.engines.registry import engine_for, engine_of
@@ -235,7 +235,7 @@ def described(run: RunContext) -> RunContext:
     """
     from fluffle.plugins.user_code import is_custom
     from fluffle.worker.engines.registry import engine_for
-    from fluffle.worker.tasks.description import describe as describe_data
+    from fluffle.worker.tasks.data_description import describe as describe_data
     from fluffle.worker.tasks.registry import TASKS, load_task, users_code
 
     plan = Plan.of(run.experiment, "delta", code=run.code)

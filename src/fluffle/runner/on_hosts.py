@@ -5,8 +5,8 @@ from __future__ import annotations
 import secrets
 from contextlib import ExitStack
 
+from fluffle.aggregator.ledger.experiment_record import first_start
 from fluffle.aggregator.ledger.provenance import named_classes
-from fluffle.aggregator.ledger.record import first_start
 from fluffle.aggregator.ledger.view import recorded
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import asks_of
@@ -19,8 +19,8 @@ from fluffle.hosts.group import Hosts
 from fluffle.hosts.job import check_states_travel, job_for
 from fluffle.hosts.preflight import Expected
 from fluffle.hosts.tunnel import Tunnel
-from fluffle.monitor.display import Display
-from fluffle.results.model import last_stage
+from fluffle.monitor.terminal_display import Display
+from fluffle.results.model_loading import last_stage
 from fluffle.results.run_folders import NODE
 from fluffle.runner.placement import Placement, private_node
 from fluffle.runner.workers import Threads

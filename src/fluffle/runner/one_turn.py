@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fluffle.aggregator.coordinator.orders import with_orders
+from fluffle.aggregator.coordinator.turn_orders import with_orders
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.strategies.base import asks_of, broadcast_of
 from fluffle.aggregator.strategies.earlier import needs_new_workers
@@ -26,10 +26,10 @@ from fluffle.schemas import (
 )
 from fluffle.schemas.messages import RunStamp, assignment_id
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.services.answers import make_update
 from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import Train
-from fluffle.worker.services.unchanged import warn_if_unchanged, why_unchanged
+from fluffle.worker.services.turn_answers import make_update
+from fluffle.worker.services.unchanged_weights import warn_if_unchanged, why_unchanged
 from fluffle.worker.tasks.registry import use
 
 _RUN = RunStamp(run_id="one-turn", run_started=0, epoch=1)

@@ -15,10 +15,10 @@ from fluffle.schemas import Experiment, Plan, UserError
 if TYPE_CHECKING:
     from fluffle.aggregator.run_context import RunContext
     from fluffle.broker import Broker
-    from fluffle.broker.admin.node import Node
     from fluffle.broker.admin.permissions import Rights
+    from fluffle.broker.admin.private_server import Node
     from fluffle.executors.interface import RemoteExecutor
-    from fluffle.hosts.destinations import Destination
+    from fluffle.hosts.hosts_file import Destination
 
 _log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class Placement:
         """Returns this placement with the hosts in this file, if there is one."""
         if file is None:
             return self
-        from fluffle.hosts.destinations import read_hosts
+        from fluffle.hosts.hosts_file import read_hosts
 
         url = "local" if self.url == "embedded" else self.url
         # A host has a worker for each GPU, and this machine's cores say nothing about it.
@@ -90,7 +90,7 @@ class Placement:
             )
 
     def _check_hosts(self, experiment: Experiment, clock: str) -> None:
-        from fluffle.broker.admin.node import find_server
+        from fluffle.broker.admin.private_server import find_server
         from fluffle.hosts.ssh import check_installed
 
         if clock == "virtual" or self.cluster is not None:
@@ -144,7 +144,7 @@ class Placement:
         needs_processes = self.slots > 1 and engine_for(plan).needs_own_process
         if not (self.workers or needs_processes or self.cluster is not None):
             return None
-        from fluffle.simulation.spread import spread
+        from fluffle.simulation.remote_slots import spread
         from fluffle.worker.services.slot_processes import warn_of_turns
 
         try:
@@ -179,7 +179,7 @@ def private_node(
     """Returns the run's own server, which the caller starts. users: as for ``Node``."""
     from fluffle.aggregator.ledger.disk import cannot_write
     from fluffle.broker.admin import consumer_timeout
-    from fluffle.broker.admin.node import Node
+    from fluffle.broker.admin.private_server import Node
 
     _log.info("Starting a private RabbitMQ node …")
     timeout = consumer_timeout.setting(consumer_timeout.needed_s(experiment))

@@ -12,14 +12,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fluffle.aggregator.ledger.disk import cannot_write, is_of_the_disk
-from fluffle.aggregator.ledger.record import record_device
+from fluffle.aggregator.ledger.experiment_record import record_device
 from fluffle.aggregator.ledger.summary import kept_summary
 from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.base.signals import stopping
 from fluffle.config.device_files import check_travels
 from fluffle.helper.service import check_helper_key, own_helper, working
-from fluffle.monitor.display import Display
+from fluffle.monitor.terminal_display import Display
 from fluffle.monitor.tracking import Tracker, tracked
 from fluffle.plugins.registry import FOLDER, restored
 from fluffle.results.client_results import save_client_results
@@ -29,15 +29,15 @@ from fluffle.runner.peak_memory import MemoryWatch
 from fluffle.runner.placement import Placement
 from fluffle.runner.workers import Processes, Threads, WorkerGroup
 from fluffle.schemas import Plan
-from fluffle.worker.engines.hardware import device_in_use, use_device
+from fluffle.worker.engines.device_choice import device_in_use, use_device
 from fluffle.worker.engines.registry import engine_for
-from fluffle.worker.services.client_state import MEMORY_BYTES, STATES, ClientStates
+from fluffle.worker.services.client_state_store import MEMORY_BYTES, STATES, ClientStates
 from fluffle.worker.services.worker import thread_of
 
 if TYPE_CHECKING:
     from fluffle.runner.on_hosts import OnHosts
-    from fluffle.simulation.virtual import VirtualRun
-    from fluffle.worker.engines.reuse import Trainers
+    from fluffle.simulation.virtual_run import VirtualRun
+    from fluffle.worker.engines.trainer_reuse import Trainers
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ def run_here(
 
     shared: trainers that a sweep's runs in this process share. These runs save no Keras files.
     """
-    from fluffle.simulation.recorded import settle
+    from fluffle.simulation.restart import settle
 
     folder = run.folder
     virtual = None
@@ -160,9 +160,9 @@ def _simulated(
     run: RunContext, placement: Placement, shared: Trainers | None, stack: ExitStack
 ) -> VirtualRun:
     """Returns the run under the virtual clock. A stopped run continues from its checkpoint."""
+    from fluffle.simulation.checkpoint_schedule import chosen_interval_s
     from fluffle.simulation.resuming import resumption_of
-    from fluffle.simulation.schedule import chosen_interval_s
-    from fluffle.simulation.virtual import VirtualRun, check_deadline_comes, takes_time
+    from fluffle.simulation.virtual_run import VirtualRun, check_deadline_comes, takes_time
     from fluffle.worker.engines.registry import make_trainer
     from fluffle.worker.engines.runtime import configure
 

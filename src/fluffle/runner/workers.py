@@ -16,7 +16,7 @@ from fluffle.worker.engines import onednn
 from fluffle.worker.engines.interface import ENGINE
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.engines.runtime import configure
-from fluffle.worker.services.client_state import STATES, ClientStates
+from fluffle.worker.services.client_state_store import STATES, ClientStates
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import SlotContext

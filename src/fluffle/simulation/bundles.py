@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fluffle.simulation.pool import Pool, PoolJob
+from fluffle.simulation.job_pool import Pool, PoolJob
 from fluffle.worker.services.job_slot import Trainers
 
 #: A function that makes a job from the data of all members. The job returns a result or an error

@@ -1,7 +1,7 @@
 """Writes the checkpoint of a simulation, and returns a run folder to it.
 
-    .checkpoint/7/state.zip      the values in memory (``state``), and the list of clients' states
-    .checkpoint/7/states/        hard links to large states of clients (``stored_states``)
+    .checkpoint/7/state.zip      the values in memory (``checkpoint_state``), and the list of clients' states
+    .checkpoint/7/states/        hard links to large states of clients (``checkpoint_client_states``)
     .checkpoint/7/ledger.sqlite  a copy of the ledger, with its hash
     .checkpoint/7/weights/       hard links to the files in ``weights/``, which the run may delete
 
@@ -22,22 +22,22 @@ from zipfile import ZIP_STORED, BadZipFile, ZipFile
 
 from pydantic import BaseModel
 
-from fluffle.aggregator.ledger.archive import UPDATES
-from fluffle.aggregator.ledger.duplicate import copy_ledger, restore_ledger
+from fluffle.aggregator.ledger.checksum import changed, is_sealed
+from fluffle.aggregator.ledger.copy_ledger import copy_ledger, restore_ledger
 from fluffle.aggregator.ledger.reader import LEDGER, SIDE_FILES
-from fluffle.aggregator.ledger.seal import changed, is_sealed
 from fluffle.aggregator.ledger.summary import SUMMARY
-from fluffle.aggregator.ledger.weights import SUFFIX, WEIGHTS, Store
-from fluffle.base.durable import replace_file, sync_file, sync_folder
-from fluffle.base.links import link_or_copy
+from fluffle.aggregator.ledger.update_archive import UPDATES
+from fluffle.aggregator.ledger.weights_store import SUFFIX, WEIGHTS, Store
+from fluffle.base.durable_files import replace_file, sync_file, sync_folder
+from fluffle.base.hard_links import link_or_copy
 from fluffle.helper.ledger import LEDGER as HELPER_LEDGER
 from fluffle.helper.service import FOLDER as HELPER
-from fluffle.schemas import DecodeError, Experiment, Tensors, UserError, formats
+from fluffle.schemas import DecodeError, Experiment, Tensors, UserError, format_versions
+from fluffle.simulation.checkpoint_client_states import check_states, load_states, save_states
+from fluffle.simulation.checkpoint_format import read_value, write_value
+from fluffle.simulation.checkpoint_state import RECORDS, knows, layout
 from fluffle.simulation.events import EVENTS
-from fluffle.simulation.state import RECORDS, knows, layout
-from fluffle.simulation.stored_states import check_states, load_states, save_states
-from fluffle.simulation.values import read_value, write_value
-from fluffle.worker.services.client_state import STATES, ClientStates
+from fluffle.worker.services.client_state_store import STATES, ClientStates
 
 CHECKPOINT = ".checkpoint"
 _NEW = "new"
@@ -62,7 +62,7 @@ class About(BaseModel):
     virtual_s: float
     #: The real time that the run had taken, in all its starts.
     wall_s: float
-    #: An attribute in which a user's class keeps state (``own_state``).
+    #: An attribute in which a user's class keeps state (``unsaved_state``).
     own_state: str | None = None
     #: Whether a version has waited for a large client (``pacing``).
     has_waited: bool = False
@@ -139,7 +139,7 @@ class Checkpoint:
             document = json.loads(archive.read(_ABOUT))
         if not isinstance(document, dict):
             raise ValueError(f"{_ABOUT} has no keys")
-        if document.get("format") not in range(1, formats.CHECKPOINT + 1):
+        if document.get("format") not in range(1, format_versions.CHECKPOINT + 1):
             raise Unusable(_OTHER_RELEASE)
         stored = _Document.model_validate(document)
         if not knows(stored.layout):
@@ -198,7 +198,7 @@ def save(
         _link_weights(folder, new)
         growing = _growing(folder)
         document = _Document(
-            format=formats.CHECKPOINT,
+            format=format_versions.CHECKPOINT,
             layout=layout(),
             about=about,
             sizes={name: path.stat().st_size for name, path in growing.items()},

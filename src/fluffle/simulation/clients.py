@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
+from fluffle.base.checkpoint_fields import saved
 from fluffle.base.errors import contained
-from fluffle.base.saved import saved
 from fluffle.executors.errors import Broken
 from fluffle.schemas import (
     Assignment,
@@ -34,23 +34,17 @@ from fluffle.schemas import (
     UserError,
 )
 from fluffle.schemas.codec import encoded_size
-from fluffle.schemas.model_differences import DownloadSizes
-from fluffle.schemas.rounded_model import as_received, is_rounded
 from fluffle.schemas.transforms import has_varying_size
+from fluffle.schemas.weights.model_differences import DownloadSizes
+from fluffle.schemas.weights.rounded_model import as_received, is_rounded
 from fluffle.simulation.events import EventLog, Events
 from fluffle.simulation.in_flight import InFlight, Running
 from fluffle.simulation.jobs import WORKER, InitialJob, TurnStart
-from fluffle.simulation.needed_states import NeededStates
+from fluffle.simulation.state_cleanup import NeededStates
 from fluffle.simulation.trainings import Trainings
 from fluffle.worker.devices import DeviceOutcome
-from fluffle.worker.engines.per_plan import PerPlan
-from fluffle.worker.services.answers import (
-    failed_update,
-    payload_bytes,
-    save_state,
-    upload_bytes,
-)
-from fluffle.worker.services.simulated import SimulatedDevices, download_bytes, end_of
+from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.services.simulated_devices import SimulatedDevices, download_bytes, end_of
 from fluffle.worker.services.turn import (
     Action,
     Actions,
@@ -69,9 +63,15 @@ from fluffle.worker.services.turn import (
     is_too_old,
     turn_of,
 )
+from fluffle.worker.services.turn_answers import (
+    failed_update,
+    payload_bytes,
+    save_state,
+    upload_bytes,
+)
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import StreamedTask
-from fluffle.worker.tasks.usable import first_usable_client
+from fluffle.worker.tasks.usable_client import first_usable_client
 
 if TYPE_CHECKING:
     from fluffle.worker.tasks.task import Task

@@ -14,16 +14,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fluffle.aggregator.coordinator.coordinator import Coordinator
-from fluffle.aggregator.ledger.weights import WEIGHTS
-from fluffle.aggregator.strategies.balanced import LESS_SPACE, remembers
+from fluffle.aggregator.ledger.weights_store import WEIGHTS
 from fluffle.aggregator.strategies.base import innermost
-from fluffle.aggregator.strategies.ca2fl import Ca2fl
-from fluffle.base.links import link
+from fluffle.aggregator.strategies.methods.balanced.strategy import LESS_SPACE, remembers
+from fluffle.aggregator.strategies.methods.ca2fl import Ca2fl
+from fluffle.base.hard_links import link
 from fluffle.base.sizes import human_bytes
 from fluffle.simulation.checkpoints import CHECKPOINT
 from fluffle.simulation.events import EVENTS
-from fluffle.worker.services.answers import payload_bytes
-from fluffle.worker.services.client_state import MEMORY_BYTES, ClientStates
+from fluffle.worker.services.client_state_store import MEMORY_BYTES, ClientStates
+from fluffle.worker.services.turn_answers import payload_bytes
 
 _log = logging.getLogger(__name__)
 

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from fluffle.base.saved import saved
+from fluffle.base.checkpoint_fields import saved
 from fluffle.schemas import Evaluation, GlobalModel, Message
 from fluffle.simulation.events import EventLog, Events
+from fluffle.simulation.job_pool import PoolJob
 from fluffle.simulation.jobs import WORKER, EvaluationJob
-from fluffle.simulation.pool import PoolJob
 from fluffle.simulation.trainings import Trainings
 from fluffle.worker.engines.registry import engine_for
 from fluffle.worker.services.evaluations import evaluation_of

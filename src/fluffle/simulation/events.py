@@ -13,7 +13,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from fluffle.base.saved import saved
+from fluffle.base.checkpoint_fields import saved
 
 #: The log of events, in the run folder.
 EVENTS = "events.jsonl"

@@ -14,11 +14,11 @@ from fluffle.schemas import (
 from fluffle.simulation.bundles import Bundle
 from fluffle.simulation.jobs import TurnStart
 from fluffle.simulation.trainings import PendingTraining
-from fluffle.worker.services.answers import (
-    payload_bytes,
-)
 from fluffle.worker.services.turn import (
     Actions,
+)
+from fluffle.worker.services.turn_answers import (
+    payload_bytes,
 )
 
 

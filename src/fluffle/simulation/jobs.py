@@ -21,14 +21,14 @@ from fluffle.base.sizes import MIB
 from fluffle.schemas import ClientUpdate, GlobalModel, Tensors
 from fluffle.worker.devices import DeviceOutcome
 from fluffle.worker.engines.registry import engine_of
-from fluffle.worker.services.answers import initial_update, make_update, payload_bytes, to_send
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.evaluations import measured
 from fluffle.worker.services.job_slot import Trainers
-from fluffle.worker.services.simulated import download_bytes
+from fluffle.worker.services.simulated_devices import download_bytes
 from fluffle.worker.services.submodel_training import train_turn
 from fluffle.worker.services.turn import Initialise, Train
-from fluffle.worker.services.unchanged import why_unchanged
+from fluffle.worker.services.turn_answers import initial_update, make_update, payload_bytes, to_send
+from fluffle.worker.services.unchanged_weights import why_unchanged
 from fluffle.worker.training.interface import LaneTrainer, LocalTrainer, TrainingResult
 
 WORKER = "virtual"

@@ -2,7 +2,7 @@
 
 A simulation always ends with the bytes of a run that had the present experiment from its start. So
 it continues from its checkpoint only if that run would have passed through the same state.
-Otherwise, it begins again (``recorded``).
+Otherwise, it begins again (``restart``).
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fluffle.aggregator.coordinator.pacing import allowance
-from fluffle.aggregator.ledger.damage import blamed, is_torn
+from fluffle.aggregator.coordinator.straggler_wait import allowance
+from fluffle.aggregator.ledger.checksum import SEAL
+from fluffle.aggregator.ledger.corruption_checks import blamed, is_torn
 from fluffle.aggregator.ledger.disk import writing
-from fluffle.aggregator.ledger.facts.privacy import noise_of
-from fluffle.aggregator.ledger.facts.sums import newest_version_s
+from fluffle.aggregator.ledger.facts.epsilon import noise_of
+from fluffle.aggregator.ledger.facts.totals import newest_version_s
 from fluffle.aggregator.ledger.reader import LEDGER
-from fluffle.aggregator.ledger.seal import SEAL
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.mechanisms.registry import column_of
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan
-from fluffle.schemas.criterion import Criterion
 from fluffle.schemas.experiment import BY_RESULTS
+from fluffle.schemas.metrics.criterion import Criterion
 from fluffle.simulation.checkpoints import Checkpoint, Unusable
-from fluffle.simulation.recorded import start_over
+from fluffle.simulation.restart import start_over
 
 _log = logging.getLogger(__name__)
 

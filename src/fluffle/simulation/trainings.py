@@ -11,14 +11,14 @@ from typing import cast
 from fluffle.aggregator.coordinator.norms import Measured
 from fluffle.schemas import ClientUpdate, Tensors
 from fluffle.simulation.bundles import Bundle, BundledTraining, Bundles
+from fluffle.simulation.job_pool import Pool
 from fluffle.simulation.jobs import Trained, Training, TrainingJob, TurnStart
-from fluffle.simulation.pool import Pool
-from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.plan_cache import PerPlan
 from fluffle.worker.engines.registry import engine_of, make_trainer
-from fluffle.worker.services.answers import load_state
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.turn import Train
-from fluffle.worker.services.unchanged import warn_if_unchanged
+from fluffle.worker.services.turn_answers import load_state
+from fluffle.worker.services.unchanged_weights import warn_if_unchanged
 from fluffle.worker.training.interface import LaneTrainer
 
 #: An update, and the state that the client keeps.

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
+from fluffle.organiser.studies.run_series import study_of_series
 from fluffle.schemas import Experiment
-from fluffle.schemas.studies import Study
-from fluffle.sites.series import study_of_series
+from fluffle.schemas.study.proposals import Study
 from fluffle.sweeps.plan import make_plan
 from fluffle.sweeps.random_search import Range, drawn
 

@@ -13,9 +13,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from fluffle.base.durations import seconds_unit
 from fluffle.monitor.notebook_display import NotebookBlock, in_notebook
-from fluffle.sweeps.cell import Cell
 from fluffle.sweeps.plan import SweepPlan
-from fluffle.sweeps.standings import has_ended, reason_of, status_of
+from fluffle.sweeps.planned_run import Cell
+from fluffle.sweeps.run_statuses import has_ended, reason_of, status_of
 
 _log = logging.getLogger(__name__)
 #: Seconds between lines if the output is neither a terminal nor a notebook.

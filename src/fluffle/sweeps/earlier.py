@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from fluffle.aggregator.ledger.earlier import aggregation_as_begun
 from fluffle.schemas import Experiment
-from fluffle.sweeps.cell import Cell
+from fluffle.sweeps.planned_run import Cell
 
 _log = logging.getLogger(__name__)
 

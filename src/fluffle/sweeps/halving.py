@@ -27,17 +27,17 @@ from typing import Literal, NamedTuple
 
 from filelock import FileLock
 
-from fluffle.aggregator.ledger.facts.personal import personal
-from fluffle.aggregator.ledger.facts.sums import newest_evaluation
+from fluffle.aggregator.ledger.facts.personal_models import personal
+from fluffle.aggregator.ledger.facts.totals import newest_evaluation
 from fluffle.aggregator.ledger.view import opened
-from fluffle.aggregator.strategies.scores import score_of
-from fluffle.base.durable import replace_file
+from fluffle.aggregator.strategies.evaluation_score import score_of
+from fluffle.base.durable_files import replace_file
 from fluffle.base.logs import warn
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.criterion import Criterion
 from fluffle.schemas.messages import VALIDATION
-from fluffle.sweeps.cell import Cell
-from fluffle.sweeps.standings import DONE, status_of
+from fluffle.schemas.metrics.criterion import Criterion
+from fluffle.sweeps.planned_run import Cell
+from fluffle.sweeps.run_statuses import DONE, status_of
 
 SCORES = "halving.json"
 _MINUTE_S = 60.0
@@ -131,7 +131,7 @@ class Halving:
 
     def check(self, cells: Sequence[Cell], clock: str) -> None:
         """Raises: UserError if halving cannot choose among these runs."""
-        from fluffle.simulation.virtual import takes_time
+        from fluffle.simulation.virtual_run import takes_time
 
         key = "experiment.versions" if self.by == "versions" else "experiment.max_minutes"
         limits = {self.full(cell.resolved.experiment) for cell in cells}

@@ -16,22 +16,28 @@ from typing import Any, TypeVar
 
 from fluffle.aggregator.ledger.disk import make_folder
 from fluffle.aggregator.ledger.provenance import ACCEPT, code_change
-from fluffle.aggregator.ledger.same_run import difference_of
+from fluffle.aggregator.ledger.resume_settings import difference_of
 from fluffle.aggregator.ledger.view import recorded
-from fluffle.base.durable import replace_file
-from fluffle.base.names import short_hash
+from fluffle.base.durable_files import replace_file
+from fluffle.base.safe_names import short_hash
 from fluffle.config.experiment_file import full_name, strategy_in
-from fluffle.config.sources import ExperimentSource, Source, document_of, plain_value, resolve
+from fluffle.config.python_arguments import (
+    ExperimentSource,
+    Source,
+    document_of,
+    plain_value,
+    resolve,
+)
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import is_custom
-from fluffle.results.report.names import PLAN
+from fluffle.report.setting_names import PLAN
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.earlier import BEGUN, began_earlier
-from fluffle.schemas.tables.data import FOLD, VALIDATION
-from fluffle.sweeps.cell import Cell, Settings, label_of
+from fluffle.schemas.tables.task_and_partition import FOLD, VALIDATION
 from fluffle.sweeps.earlier import earlier_defaults
 from fluffle.sweeps.halving import Halving, Ladder, Stage, by_setting, check_one_metric
-from fluffle.sweeps.standings import has_failed
+from fluffle.sweeps.planned_run import Cell, Settings, label_of
+from fluffle.sweeps.run_statuses import has_failed
 
 #: The longest folder name, in characters, before a hash replaces the rest.
 _LONGEST = 120

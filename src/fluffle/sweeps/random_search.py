@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from fluffle.config.sources import Source, resolve
+from fluffle.config.python_arguments import Source, resolve
 from fluffle.schemas import UserError
 from fluffle.sweeps.plan import MAX_RUNS, Grid
 

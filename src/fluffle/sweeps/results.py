@@ -16,8 +16,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluffle.aggregator.ledger.damage import of_each
-from fluffle.aggregator.ledger.facts import sums
+from fluffle.aggregator.ledger.corruption_checks import of_each
+from fluffle.aggregator.ledger.facts import totals
 from fluffle.aggregator.ledger.facts.history import TRAIN, history
 from fluffle.aggregator.ledger.facts.sites import sites
 from fluffle.aggregator.ledger.facts.version_sizes import SmallVersions
@@ -26,11 +26,14 @@ from fluffle.aggregator.ledger.summary import summarise
 from fluffle.aggregator.ledger.view import opened
 from fluffle.base.logs import warn
 from fluffle.config.differences import comparable, differences, not_defaults
-from fluffle.monitor.participation import small_versions_in
+from fluffle.monitor.participation_warnings import small_versions_in
+from fluffle.report.setting_names import check_names, names_of
 from fluffle.results import paper_tables
 from fluffle.results.baselines import ALONE, BASELINES, FEDERATED, Baselines, baselines_of
-from fluffle.results.heatmap import describe
-from fluffle.results.measure import (
+from fluffle.results.code_variants import CODE_HASH, DATA_HASH, variants_of
+from fluffle.results.label_heatmap import describe
+from fluffle.results.paper_tables import FOLDS, LEFT_OUT, MEASURED_ON, NAME, TRAINED_AS
+from fluffle.results.result_scope import (
     BY_CLIENT,
     Result,
     are_compared_by_client,
@@ -38,17 +41,14 @@ from fluffle.results.measure import (
     meaning_of,
     result_of,
 )
-from fluffle.results.paper_tables import FOLDS, LEFT_OUT, MEASURED_ON, NAME, TRAINED_AS
-from fluffle.results.report.names import check_names, names_of
-from fluffle.results.variants import CODE_HASH, DATA_HASH, variants_of
 from fluffle.schemas import Experiment, UserError
-from fluffle.schemas.criterion import Criterion
-from fluffle.schemas.spread import CLIENT, OF_GLOBAL, OF_GLOBAL_BY_CLIENT, OF_OWN
-from fluffle.schemas.tables.data import FOLD
+from fluffle.schemas.metrics.client_spread import CLIENT, OF_GLOBAL, OF_GLOBAL_BY_CLIENT, OF_OWN
+from fluffle.schemas.metrics.criterion import Criterion
 from fluffle.schemas.tables.devices import DevicesTable
-from fluffle.sweeps.cell import label_of
+from fluffle.schemas.tables.task_and_partition import FOLD
 from fluffle.sweeps.plan import is_sweep, load_plan
-from fluffle.sweeps.standings import DONE
+from fluffle.sweeps.planned_run import label_of
+from fluffle.sweeps.run_statuses import DONE
 from fluffle.tabular.formats import (
     PAPER_FORMATS,
     export_rows,
@@ -57,7 +57,7 @@ from fluffle.tabular.formats import (
 from fluffle.tabular.rows import Row, columns
 
 if TYPE_CHECKING:
-    from fluffle.results.run import Run
+    from fluffle.run_object import Run
 
 _log = logging.getLogger(__name__)
 
@@ -457,7 +457,7 @@ def _at(ledger: LedgerReader, result: Result, target: float) -> Row:
     if version is None:
         nothing = dict.fromkeys(("target_updates", "target_time_s", "target_bytes"))
         return {"reached": False if result.shows_targets else None, **nothing}
-    until_then = sums.counted_by_version(ledger)[: version + 1]
+    until_then = totals.counted_by_version(ledger)[: version + 1]
     _, made_s, updates, sizes = zip(*until_then, strict=True)
     spent = {"target_updates": sum(updates), "target_time_s": made_s[-1]}
     return {"reached": True, **spent, "target_bytes": sum(sizes)}

@@ -14,26 +14,26 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.base import logs
 from fluffle.base.durations import seconds_of
 from fluffle.base.errors import OneLine
-from fluffle.config.sources import Source
+from fluffle.config.python_arguments import Source
 from fluffle.config.task_defaults import Folders
 from fluffle.plugins.user_code import forget_changed
-from fluffle.results.frames import warn_of_missing
+from fluffle.results.code_variants import variants_of
 from fluffle.results.paper_tables import MEASURED_ON, NAME, TRAINED_AS
-from fluffle.results.run import Run
 from fluffle.results.run_folders import new_folder
-from fluffle.results.variants import variants_of
+from fluffle.results.update_rows import warn_of_missing
+from fluffle.run_object import Run
 from fluffle.runner.placement import CLOCKS
 from fluffle.schemas import UserError
 from fluffle.schemas.experiment import log as experiment_log
-from fluffle.schemas.tables.data import FOLD
+from fluffle.schemas.tables.task_and_partition import FOLD
 from fluffle.sweeps import results
+from fluffle.sweeps.backends import Away, Here, Venue
 from fluffle.sweeps.halving import Halving
-from fluffle.sweeps.jobs import try_again, work
 from fluffle.sweeps.plan import Grid, SweepPlan, load_plan, make_plan, save_plan
 from fluffle.sweeps.random_search import Range, drawn
-from fluffle.sweeps.runs import Runs, check_ended, measure_by_client, sites_of
-from fluffle.sweeps.standings import DONE, has_ended, reason_of, status_of
-from fluffle.sweeps.venues import Away, Here, Venue
+from fluffle.sweeps.run_execution import Runs, check_ended, measure_by_client, sites_of
+from fluffle.sweeps.run_statuses import DONE, has_ended, reason_of, status_of
+from fluffle.sweeps.scheduler import try_again, work
 from fluffle.tabular.dataframe import as_dataframe
 from fluffle.tabular.formats import (
     FORMAT_BY_SUFFIX,
@@ -183,7 +183,7 @@ class Sweep:
         Returns:
             A Matplotlib figure.
         """
-        from fluffle.results.pictures import plot
+        from fluffle.report.entry_points import plot
 
         return plot([run.folder for run in self], metric, by)
 
@@ -203,7 +203,7 @@ class Sweep:
         Raises:
             UserError: If no run has ended yet.
         """
-        from fluffle.results.pictures import report
+        from fluffle.report.entry_points import report
 
         folders = [run.folder for run in self]
         if not folders:

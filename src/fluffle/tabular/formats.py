@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fluffle.base.errors import UserError
-from fluffle.base.outputs import trying_to
+from fluffle.base.output_files import trying_to
 from fluffle.tabular.csv import as_csv
 from fluffle.tabular.json import as_json
 from fluffle.tabular.latex import as_latex

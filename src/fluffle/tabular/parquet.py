@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fluffle.base.errors import needs
-from fluffle.base.outputs import trying_to
+from fluffle.base.output_files import trying_to
 from fluffle.tabular.rows import Row, columns, of_one_type
 
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from fluffle.broker.admin.node import Node, find_server, free_tcp_ports
+from fluffle.broker.admin.private_server import Node, find_server, free_tcp_ports
 from tests.broker.cluster.releases import under
 from tests.broker.cluster.switches import Switches
 from tests.urls import together

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import find_server
+from fluffle.broker.admin.private_server import find_server
 
 #: As of scripts/test-brokers: a folder with ``provide.sh VERSION`` and ``with-rabbitmq``.
 PROVIDER = Path(

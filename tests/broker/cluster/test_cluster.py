@@ -201,7 +201,7 @@ def test_nodes_may_be_restarted_one_after_the_other(
 def test_old_models_are_deleted_although_a_node_is_dead(
     cluster: Cluster, ports: Ports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fluffle.broker.rabbitmq.model_store._MANY_PARTS", 2)
+    monkeypatch.setattr("fluffle.broker.rabbitmq.transfers.model_sender._MANY_PARTS", 2)
     for node in cluster.nodes:
         node.start_again()
     broker = RabbitMQBroker(cluster.url, "ending")

@@ -18,7 +18,7 @@ import pytest
 from fluffle.schemas import MayPass
 from tests.broker.cluster.nodes import Cluster, running_cluster
 from tests.broker.cluster.switches import Switches
-from tests.chaos.processes.conductor import HEARTBEAT_S, PATIENCE_S
+from tests.chaos.processes.fault_injector import HEARTBEAT_S, PATIENCE_S
 from tests.chaos.processes.faults import AGGREGATOR, WORKERS
 from tests.chaos.processes.federations import COHORT, COMMON, check, conducting
 from tests.forked import PARENT

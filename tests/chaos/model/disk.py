@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-import fluffle.aggregator.intake
 import fluffle.aggregator.ledger.writer
+import fluffle.aggregator.message_intake
 import fluffle.aggregator.service
-from fluffle.aggregator.ledger.archive import Archive, Place
 from fluffle.aggregator.ledger.disk import cannot_write, make_folder
-from fluffle.aggregator.ledger.weights import Store
+from fluffle.aggregator.ledger.update_archive import Archive, Place
+from fluffle.aggregator.ledger.weights_store import Store
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.schemas import Tensors
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 
 if TYPE_CHECKING:
     from tests.chaos.model.world import World
@@ -77,7 +77,7 @@ def faulty_disk(world: World) -> Iterator[None]:
         patch.object(fluffle.aggregator.service, "Ledger", FaultyLedger),
         patch.object(fluffle.aggregator.ledger.writer, "Store", FaultyStore),
         patch.object(fluffle.aggregator.ledger.writer, "Archive", FaultyArchive),
-        patch.object(fluffle.aggregator.intake, "MAX_PREFETCH", world.setting.max_prefetch),
+        patch.object(fluffle.aggregator.message_intake, "MAX_PREFETCH", world.setting.max_prefetch),
     ):
         yield
 

@@ -30,9 +30,9 @@ from unittest.mock import patch
 from pika.exceptions import ChannelClosedByClient
 from pika.spec import Basic
 
-import fluffle.broker.rabbitmq.connection
-import fluffle.broker.rabbitmq.leadership
-from fluffle.broker.rabbitmq.leadership import LeaderLock
+import fluffle.broker.rabbitmq.amqp.connection
+import fluffle.broker.rabbitmq.leader.election
+from fluffle.broker.rabbitmq.leader.election import LeaderLock
 from fluffle.broker.topology import Topology
 
 HEARTBEAT_S = 4.0
@@ -414,8 +414,8 @@ class World:
         time, random = SimpleNamespace(monotonic=lambda: self.now), self.random
         draws = SimpleNamespace(SystemRandom=lambda: random)
         with (
-            patch.object(fluffle.broker.rabbitmq.leadership, "time", time),
-            patch.object(fluffle.broker.rabbitmq.connection, "random", draws),
+            patch.object(fluffle.broker.rabbitmq.leader.election, "time", time),
+            patch.object(fluffle.broker.rabbitmq.amqp.connection, "random", draws),
         ):
             yield
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from fluffle.broker.rabbitmq import leadership
-from fluffle.broker.rabbitmq.leadership import LeaderLock
+from fluffle.broker.rabbitmq.leader import election
+from fluffle.broker.rabbitmq.leader.election import LeaderLock
 from tests.chaos.model.lock import HEARTBEAT_S, World
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ def test_one_leads_in_the_end_and_nobody_leaves_for_nobody() -> None:
 
 
 def leads_on_without_its_probes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(leadership, "_SURELY_ARRIVES_S", 1e9)
+    patch.setattr(election, "_SURELY_ARRIVES_S", 1e9)
 
 
 def keeps_the_lead_without_a_channel(patch: pytest.MonkeyPatch) -> None:
@@ -49,7 +49,7 @@ def leaves_before_a_dead_connection_of_its_own_is_over(patch: pytest.MonkeyPatch
 
 
 def waits_on_a_subscription_that_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(leadership, "_ANEW_S", 1e9)
+    patch.setattr(election, "_ANEW_S", 1e9)
 
 
 @pytest.mark.parametrize(

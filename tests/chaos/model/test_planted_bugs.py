@@ -10,14 +10,14 @@ from weakref import WeakKeyDictionary
 import pytest
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, SaveBuffer
+from fluffle.aggregator.coordinator.handlers.updates import UpdateHandler
 from fluffle.aggregator.coordinator.turns import Turns
-from fluffle.aggregator.coordinator.updates import UpdateHandler
 from fluffle.aggregator.leader import Leader
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.broker import Envelope
 from fluffle.schemas import Assignment, ClientUpdate
 from fluffle.schemas.messages import state_name
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.slot import Slot
 from tests.chaos.model.explore import broken, explore
 from tests.chaos.model.faults import draw

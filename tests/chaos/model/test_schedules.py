@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 
-from tests.chaos.model import faults, setting
+from tests.chaos.model import faults, scenario
 from tests.chaos.model.explore import Findings, explain, explore_all
 from tests.chaos.model.faults import KINDS, Fault
 from tests.chaos.model.minimise import minimise
@@ -45,7 +45,7 @@ def test_processes_crash_between_any_two_effects_and_inside_the_ledger(findings:
 
 def seeds_of_workers_that_lose_their_folders():
     for seed in range(10_000):
-        drawn = setting.draw(seed)
+        drawn = scenario.draw(seed)
         if drawn.states == "own" and len(drawn.workers) > 1:
             yield seed
 
@@ -62,7 +62,7 @@ def test_no_state_is_lost_with_a_workers_folder() -> None:
 @pytest.mark.nightly
 def test_a_worker_ends_at_each_point_of_a_run_whose_clients_keep_state() -> None:
     # Given a run of clients with state, whose workers use the run's folder
-    seed = next(seed for seed in range(100) if setting.draw(seed).states == "shared")
+    seed = next(seed for seed in range(100) if scenario.draw(seed).states == "shared")
     crashes: Counter[str] = Counter()
     for n in range(1, 200):
         # When one worker ends at a point, whichever it is

@@ -29,21 +29,21 @@ from fluffle.broker import Closed, Envelope
 from fluffle.broker.embedded import EmbeddedAggregatorPort, EmbeddedBroker, EmbeddedWorkerPort
 from fluffle.broker.topology import DELIVERY_LIMIT
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.client_states import STATES
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
+from fluffle.schemas.weights.client_states import STATES
+from fluffle.site.gate.gate import Gate
+from fluffle.site.service.service import ResidentService
 from fluffle.worker.services.evaluator import EvaluatorService
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
-from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.service import ResidentService
-from tests.chaos.model import faults, setting
+from tests.chaos.model import faults, scenario
 from tests.chaos.model.disk import FaultyStates, faulty_disk
 from tests.chaos.model.faults import KINDS, Fault
+from tests.chaos.model.invariants import Watch
 from tests.chaos.model.ports import FaultyAggregatorPort, FaultyWorkerPort
 from tests.chaos.model.scheduler import Crash, Scheduler, Task, current
 from tests.chaos.model.training import FLAWS, TinyTask, TinyTrainer, initial_weights
-from tests.chaos.model.watch import Watch
-from tests.worker.site.in_process import in_process
+from tests.site.in_process import in_process
 
 #: A run without faults takes a few hundred steps of the scheduler.
 MAX_STEPS = 30_000
@@ -116,7 +116,7 @@ class World:
         schedule: instead of the seed's own faults.
         trace: keep a line for everything that happens.
         """
-        self.setting = setting.draw(seed)
+        self.setting = scenario.draw(seed)
         self.faults = faults.draw(seed) if schedule is None else tuple(schedule)
         self.history: list[str] = []
         #: Faults that struck, by kind, and crashes by the point where they did.

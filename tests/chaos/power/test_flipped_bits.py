@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.ledger.damage import blamed
+from fluffle.aggregator.ledger.checksum import SEAL
+from fluffle.aggregator.ledger.corruption_checks import blamed
 from fluffle.aggregator.ledger.reader import LEDGER, DamagedLedger, LedgerReader
-from fluffle.aggregator.ledger.seal import SEAL
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify
 from fluffle.aggregator.verify.replay import replay

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import pytest
 
+from fluffle.aggregator.ledger.experiment_record import FILES
 from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader
-from fluffle.aggregator.ledger.record import FILES
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.verify import verify
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.topology import Topology
 from fluffle.schemas import UserError
 from tests.chaos.power.disk import Disk, put

@@ -12,10 +12,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 from tests.broker.cluster.nodes import Cluster
-from tests.chaos import sceptic
-from tests.chaos.processes.balance import Balance, balance_of
-from tests.chaos.processes.conductor import PATIENCE_S, Conductor
+from tests.chaos import independent_checker
+from tests.chaos.processes.fault_injector import PATIENCE_S, Conductor
 from tests.chaos.processes.faults import AGGREGATOR, BROKER, NODES, WORKERS
+from tests.chaos.processes.reconciliation import Balance, balance_of
 from tests.forked import PARENT
 from tests.integration.processes import Start, verified
 from tests.node import Node
@@ -174,8 +174,8 @@ def check(start: Start, chaos: Conductor, last: int, *, cohort: bool) -> Balance
     where = ("--replay", "--broker", chaos.url)
     chaos.note(verified(start, chaos.out, *where).strip())
     journals = [chaos.folder / f"{name}.jsonl" for name in WORKERS]
-    queued = sceptic.in_queues(chaos.url, "fluffle")
-    assert sceptic.doubts(chaos.out, journals, queued, cohort) == []
+    queued = independent_checker.in_queues(chaos.url, "fluffle")
+    assert independent_checker.doubts(chaos.out, journals, queued, cohort) == []
     balance = balance_of(chaos.out, [chaos.folder / f"{w}.jsonl" for w in WORKERS], chaos.url)
     chaos.note(str(balance))
     assert balance.problems(one_base=cohort) == []

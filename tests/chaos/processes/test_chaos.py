@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.aggregator.intake import SUSPICIOUS
+from fluffle.aggregator.message_intake import SUSPICIOUS
 from tests.chaos.processes.faults import AGGREGATOR, WORKERS, draw
 from tests.chaos.processes.federations import (
     COHORT,

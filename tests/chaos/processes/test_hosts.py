@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.commands.summary import STOPPED
 from fluffle.schemas import MayPass
-from tests.chaos import sceptic
+from tests.chaos import independent_checker
 from tests.chaos.processes.test_standby import EXPERIMENT, NIGHTLY
 from tests.integration.processes import (
     Start,
@@ -117,8 +117,8 @@ def test_hosts_are_lost_with_their_disks_and_no_update_is(
     worker.kill(signal.SIGTERM)
     worker.wait()
     verified(start, out)
-    queued = sceptic.in_queues(rabbitmq.url, federation)
-    assert sceptic.doubts(out, [journal], queued) == []
+    queued = independent_checker.in_queues(rabbitmq.url, federation)
+    assert independent_checker.doubts(out, [journal], queued) == []
 
 
 @pytest.mark.nightly

@@ -21,7 +21,7 @@ from tests.integration.three_sites import (
     start_site,
 )
 from tests.node import Node
-from tests.worker.child.lab import children
+from tests.site.training_process.harness import children
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.tensorflow, pytest.mark.slow]
 

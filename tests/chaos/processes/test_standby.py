@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.commands.summary import STOPPED
 from fluffle.schemas import MayPass
-from tests.chaos.processes.conductor import HEARTBEAT_S
+from tests.chaos.processes.fault_injector import HEARTBEAT_S
 from tests.integration.processes import (
     PATIENCE_S,
     Start,

@@ -26,9 +26,9 @@ from fluffle.schemas import (
     UnmaskRequest,
     encode,
 )
-from fluffle.schemas.client_states import packed_state
-from fluffle.schemas.masking import Member
 from fluffle.schemas.messages import ClientState, StateRequest
+from fluffle.schemas.secure_masks import Member
+from fluffle.schemas.weights.client_states import packed_state
 
 HERE = Path(__file__).parent
 RUN = RunStamp(run_id="run-1", run_started=1_700_000_000_000, epoch=3)

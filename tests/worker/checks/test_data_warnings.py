@@ -15,9 +15,9 @@ import keras
 from keras import layers
 
 from fluffle import Examples, Task, UserError
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.checks.data_warnings import doubt
-from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.task import examples_of

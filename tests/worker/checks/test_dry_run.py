@@ -19,10 +19,10 @@ from keras import layers
 from fluffle import Examples, StreamedTask, Task
 from fluffle.plugins.user_code import give, load_module
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.data.partitions import partition
 from fluffle.worker.engines.tensorflow.dry_run import try_once, try_out
-from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
+from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import TASKS, load_task

@@ -13,7 +13,7 @@ from keras import layers
 
 from fluffle import Examples, UserError
 from fluffle.worker.engines.tensorflow.dry_run import try_out
-from fluffle.worker.tasks.keras.weighting import along
+from fluffle.worker.tasks.keras.sample_weights import along
 from tests.worker.checks.test_dry_run import changed, made
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]

@@ -19,7 +19,7 @@ import tensorflow as tf
 import fluffle as fl
 from fluffle import Examples, Task
 from fluffle.schemas import UserError
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.tasks.task import examples_of
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]

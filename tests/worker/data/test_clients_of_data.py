@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from fluffle import ClientData, Task, keras_task
-from fluffle.config.sources import resolve
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.config.python_arguments import resolve
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 
 
 def data(*clients: str) -> ClientData:

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.data.partitions import noisy, partition
-from fluffle.worker.data.structure import Examples
 from fluffle.worker.tasks.task import Task, examples_of
 
 #: All but natural, which is not ours to choose.

@@ -13,7 +13,7 @@ import pytest
 from PIL import Image
 
 import fluffle as fl
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from tests.worker.data.test_splits import task_of
 
 #: The number of clients, of each one's patients (at least and at most), and of classes.

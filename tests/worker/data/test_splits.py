@@ -13,10 +13,10 @@ import pytest
 from PIL import Image
 
 import fluffle as fl
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.checks.held_out import check_auc_can_decide, doubts_about_parts
-from fluffle.worker.data.journal import JOURNAL
-from fluffle.worker.data.times import as_times
+from fluffle.worker.data.reader_log import JOURNAL
+from fluffle.worker.data.timestamps import as_times
 from fluffle.worker.tasks.task import examples_of, positive_of
 
 

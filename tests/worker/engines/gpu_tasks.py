@@ -9,7 +9,7 @@ import numpy as np
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.tasks.task import StreamedTask, Task
 
 DTYPES = (

@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Plan
 from fluffle.schemas.hang_timeout import FIRST_WARNING_S
-from fluffle.schemas.stillness import Stillness
+from fluffle.schemas.wire.stall_header import Stillness
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.services.watch import Patience, Watch
+from fluffle.worker.services.hang_watchdog import Patience, Watch
 from fluffle.worker.training.interface import Job
-from fluffle.worker.training.pulse import Stretch, beating, begin
+from fluffle.worker.training.progress import Stretch, beating, begin
 
 #: While the file ``hang`` exists, the third batch from then on does not arrive.
 TASK = """

@@ -54,7 +54,7 @@ def lanes() -> list[int]:
     """Returns the default lanes of a small and of a wide model, on a CPU and on a GPU."""
     from keras import Input, Sequential, layers
 
-    from fluffle.worker.engines.jax.support import default_lanes
+    from fluffle.worker.engines.jax.support_checks import default_lanes
 
     small = Sequential([Input((784,)), layers.Dense(128), layers.Dense(10)])
     wide = Sequential([Input((224, 224, 3)), layers.Conv2D(32, 3), layers.ReLU()])

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from jax import lax
 
-from fluffle.worker.engines.jax.convolutions import rewritten
+from fluffle.worker.engines.jax.convolution_rewrite import rewritten
 from tests.worker.xla import UNOPTIMISED, quick_options
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ SCRIPT = """
 from fluffle.worker.engines.lean_import import lean
 with lean():
     import tensorflow as tf
-from fluffle.worker.engines.tensorflow.execution import Execution
+from fluffle.worker.engines.tensorflow.cpu_execution import Execution
 
 x, w = tf.ones([8, 4]), tf.Variable(tf.ones([4, 4]))
 

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer
-from fluffle.worker.engines.jax.layout import Shape
+from fluffle.worker.engines.jax.step_layout import Shape
 from tests.worker.xla import quick_options
 
 RNG = np.random.default_rng(0)

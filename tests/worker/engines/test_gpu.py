@@ -23,7 +23,7 @@ import pytest
 
 from fluffle.schemas import Plan
 from fluffle.schemas.tensors import group, named
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.training.interface import Job
@@ -37,14 +37,14 @@ import keras  # noqa: E402
 import tensorflow as tf  # noqa: E402
 
 from fluffle.worker.engines.tensorflow.batches import Batches  # noqa: E402
+from fluffle.worker.engines.tensorflow.custom_train_step import OwnStepTrainer  # noqa: E402
 from fluffle.worker.engines.tensorflow.gpu import Gpu  # noqa: E402
 from fluffle.worker.engines.tensorflow.gpu_batches import (  # noqa: E402
     FromHost,
     OnGpu,
     batches_for,
 )
-from fluffle.worker.engines.tensorflow.own_step import OwnStepTrainer  # noqa: E402
-from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer  # noqa: E402
+from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer  # noqa: E402
 from fluffle.worker.engines.tensorflow.trainer import Trainer  # noqa: E402
 from tests.worker.engines.gpu_kernels import lacks_kernel  # noqa: E402
 

@@ -32,7 +32,7 @@ QUARTER = 4000 * MIB
 FORKING = """
 import json, os, signal, socket, sys
 from fluffle.worker.engines.gpu_budget import reserve
-from fluffle.worker.engines.gpus import gpus
+from fluffle.worker.engines.gpu_discovery import gpus
 from fluffle.worker.engines.tensorflow.xla_check import xla_failure
 
 gpus()

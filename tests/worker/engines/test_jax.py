@@ -127,7 +127,7 @@ def test_runs_on_jax_do_not_import_tensorflow(outcomes: dict[str, Outcomes]) -> 
 
 
 def test_what_it_does_without_is_said() -> None:
-    from fluffle.worker.engines.jax.support import check_plan
+    from fluffle.worker.engines.jax.support_checks import check_plan
 
     # Given a plan that a leader of another release has let through
     plan = Plan.of(Experiment.model_validate({"training": {"engine": "jax"}}), "delta")
@@ -138,7 +138,7 @@ def test_what_it_does_without_is_said() -> None:
 
 @pytest.mark.slow
 def test_an_algorithm_of_ones_own_has_to_say_that_it_trains_on_jax() -> None:
-    from fluffle.worker.engines.jax.support import check_algorithm
+    from fluffle.worker.engines.jax.support_checks import check_algorithm
 
     class ForTensorFlow(Algorithm):
         """As most are."""
@@ -200,8 +200,8 @@ def test_of_those_that_share_a_step_one_fails_alone(outcomes: dict[str, Outcomes
 
 LOSS_IN_A_HELPER = """
 import keras, numpy as np, fluffle as fl
-from fluffle.schemas.tables.data import PartitionTable
-from fluffle.worker.engines.jax.support import decides_alone
+from fluffle.schemas.tables.task_and_partition import PartitionTable
+from fluffle.worker.engines.jax.support_checks import decides_alone
 
 class Penalised(keras.layers.Layer):
     def __init__(self, adds):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fluffle.worker.engines.jax.layout import Shape, layout, orders, rounded, shape_of
+from fluffle.worker.engines.jax.step_layout import Shape, layout, orders, rounded, shape_of
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from torch import nn  # noqa: E402
 import fluffle as fl  # noqa: E402
 from fluffle.schemas.tensors import FROZEN, not_finite, tensors_sha256  # noqa: E402
 from fluffle.worker.engines.registry import TORCH, make_trainer  # noqa: E402
-from fluffle.worker.engines.torch.batches import Batches  # noqa: E402
-from fluffle.worker.engines.torch.weights import Weights  # noqa: E402
+from fluffle.worker.engines.torch.data.batches import Batches  # noqa: E402
+from fluffle.worker.engines.torch.model.weights import Weights  # noqa: E402
 from fluffle.worker.training.interface import Job  # noqa: E402
 from fluffle.worker.training.interrupt import TrainingStopped  # noqa: E402
 from tests.worker.engines.torch_tasks import cnn, pictures, trainer_of  # noqa: E402

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from fluffle import UserError
-from fluffle.worker.engines.arrays.torch_mode import EvaluationMode
+from fluffle.worker.engines.arrays.torch_eval_mode import EvaluationMode
 
 torch = pytest.importorskip("torch")
 nn = torch.nn

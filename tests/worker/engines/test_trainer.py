@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, tensors_sha256
-from fluffle.schemas.tables.data import PartitionTable
-from fluffle.worker.data.structure import Examples
+from fluffle.schemas.tables.task_and_partition import PartitionTable
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.built_in.keras_tasks import MnistCnn
 from fluffle.worker.tasks.registry import load_task

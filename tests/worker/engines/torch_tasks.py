@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from fluffle.aggregator.strategies.registry import make_strategy
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Plan
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer

@@ -14,7 +14,7 @@ import pytest
 
 import fluffle as fl
 from fluffle import UserError
-from fluffle.worker.data.context import reading
+from fluffle.worker.data.reading_context import reading
 from tests.worker.files.test_tables import save_workbook
 
 ALL: dict[str, Any] = {

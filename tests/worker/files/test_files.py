@@ -17,7 +17,7 @@ from pyarrow import parquet
 
 from fluffle import ClientData, read_csv, read_images, read_npz, read_parquet
 from fluffle.schemas import UserError
-from fluffle.worker.data.context import reading
+from fluffle.worker.data.reading_context import reading
 
 VISITS = """age,ward,stay,pain
 61,north,3.5,yes

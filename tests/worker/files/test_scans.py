@@ -16,12 +16,12 @@ from PIL import Image
 from pydantic import TypeAdapter, ValidationError
 
 from fluffle.schemas import UserError
-from fluffle.schemas.mapping import TableMapping
+from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns, as_text, from_text
-from fluffle.worker.files.scans.facts import Fault, facts_of_file
-from fluffle.worker.files.scans.layout import Layout
-from fluffle.worker.files.scans.slices import slices_of
-from fluffle.worker.files.study_fit import study_fit
+from fluffle.worker.files.scans.path_patterns import Layout
+from fluffle.worker.files.scans.previews import slices_of
+from fluffle.worker.files.scans.scan_statistics import Fault, facts_of_file
+from fluffle.worker.files.study_data import study_fit
 from tests.scans import AGE, IMAGE, LAYOUTS, MASK, PATIENT, save, write_site
 
 ONES = np.ones((6, 5, 4), np.uint8)

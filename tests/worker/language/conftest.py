@@ -16,7 +16,7 @@ TEMPLATE = (
 @pytest.fixture
 def one_core() -> Iterator[None]:
     """On a busy machine, PyTorch's threads mostly wait for each other."""
-    from fluffle.worker.engines.torch.process import on_one_core
+    from fluffle.worker.engines.torch.device.selection import on_one_core
 
     with on_one_core():
         yield

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 import fluffle as fl
-from fluffle.config.sources import resolve
+from fluffle.config.python_arguments import resolve
 from fluffle.schemas import Plan
-from fluffle.schemas.run_task import RunTask
 from fluffle.schemas.tensors import FROZEN
+from fluffle.schemas.wire.task_headers import RunTask
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.language.inference import classified
 from fluffle.worker.training.interface import Job

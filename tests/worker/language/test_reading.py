@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import fluffle as fl
-from fluffle.schemas.provenance import DataDescription, ExampleFacts
-from fluffle.schemas.tables.data import PartitionTable
-from fluffle.worker.data.readings import reading_as
+from fluffle.schemas.metadata.provenance import DataDescription, ExampleFacts
+from fluffle.schemas.tables.task_and_partition import PartitionTable
+from fluffle.worker.data.stored_readings import reading_as
 from fluffle.worker.language.corpus import Texts
 
 transformers = pytest.importorskip("transformers")

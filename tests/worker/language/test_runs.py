@@ -125,7 +125,7 @@ def test_a_model_in_bfloat16_stays_as_it_is_with_privacy(tiny: Path, tmp_path: P
 
 
 def test_the_users_settings_win_over_the_defaults(tiny: Path) -> None:
-    from fluffle.config.sources import resolve
+    from fluffle.config.python_arguments import resolve
 
     task = fl.language_task(tiny, [{"text": "ab"}] * 1000)
     usual = resolve({}, {"task": task}).experiment.training
@@ -137,7 +137,7 @@ def test_the_users_settings_win_over_the_defaults(tiny: Path) -> None:
 
 def test_a_task_in_a_file_has_the_defaults_of_a_script(tiny: Path, tmp_path: Path) -> None:
     from fluffle.config.lookup import load_source
-    from fluffle.config.sources import resolve
+    from fluffle.config.python_arguments import resolve
     from fluffle.config.task_defaults import Folders
 
     code = f"import fluffle as fl\nT = fl.language_task({str(tiny)!r}, 'a.json', client='user')"

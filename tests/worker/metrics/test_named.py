@@ -7,8 +7,8 @@ import math
 import numpy as np
 import pytest
 
-from fluffle.schemas.criterion import NAMED
-from fluffle.worker.metrics.named import NamedMetrics
+from fluffle.schemas.metrics.criterion import NAMED
+from fluffle.worker.metrics.built_in import NamedMetrics
 from fluffle.worker.metrics.predictions import of_classes, of_labels
 
 sklearn = pytest.importorskip("sklearn.metrics")

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 import fluffle as fl
 from fluffle.worker.engines.registry import TORCH
-from fluffle.worker.engines.torch.resolution import warnings_of
+from fluffle.worker.engines.torch.contract.resolution import warnings_of
 from fluffle.worker.training.interface import Job
 from tests.worker.engines.torch_tasks import trainer_of
 from tests.worker.oracle.programs import TEST, TRAIN, Program, draw

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, Tensors, UserError
-from fluffle.worker.services.answers import make_update
 from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn_answers import make_update
 from fluffle.worker.training.interface import TrainingResult
 
 RUN = RunStamp(run_id="r", run_started=0, epoch=1)

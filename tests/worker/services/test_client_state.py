@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.messages import state_name
-from fluffle.worker.services.client_state import SPARE, ClientStates
+from fluffle.worker.services.client_state_store import SPARE, ClientStates
 
 
 def state(value: float, size: int = 4) -> Tensors:

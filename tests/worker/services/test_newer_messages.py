@@ -8,7 +8,7 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import SCHEMA_VERSION, Assignment, RunStamp, UserError, encode
-from fluffle.worker.services.incoming import why_no_model
+from fluffle.worker.services.model_receiver import why_no_model
 from fluffle.worker.services.worker import WorkerService
 from tests.worker.sharing import shared
 

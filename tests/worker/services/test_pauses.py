@@ -13,7 +13,7 @@ from fluffle.aggregator.run_context import RunContext
 from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
 from tests.plugins.test_user_code import WEIGHTS, UsersTrainer

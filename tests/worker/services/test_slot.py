@@ -16,7 +16,7 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import ClientUpdate, Experiment, Message, Plan
 from fluffle.worker.devices import Devices
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.worker import WorkerService
 from fluffle.worker.tasks import registry as tasks
 from tests.toy import write_toy

@@ -19,8 +19,8 @@ import pytest
 import fluffle as fl
 from fluffle.base.cores import cores
 from fluffle.base.errors import own_traceback
-from fluffle.config.sources import resolve
-from fluffle.runner.affordable import affordable
+from fluffle.config.python_arguments import resolve
+from fluffle.runner.default_process_count import affordable
 from fluffle.runner.placement import Placement
 from fluffle.schemas import Plan
 from fluffle.schemas.tensors import tensors_sha256

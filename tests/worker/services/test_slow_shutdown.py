@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 
 from fluffle.broker import Closed, Envelope
-from fluffle.broker.admin.node import Node
+from fluffle.broker.admin.private_server import Node
 from fluffle.broker.rabbitmq.broker import RabbitMQBroker
-from fluffle.broker.rabbitmq.worker import RabbitMQWorkerPort
+from fluffle.broker.rabbitmq.worker_port import RabbitMQWorkerPort
 from fluffle.broker.topology import Topology
 from fluffle.worker.services import shutdown
 from fluffle.worker.services.shutdown import Shutdown

@@ -8,8 +8,13 @@ import pytest
 from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Assignment, Experiment, GlobalModel, Plan, RunStamp, UserError
-from fluffle.schemas.client_states import STATE_TENSOR, TOKEN_FILE, StateOffer, unpacked_state
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.schemas.weights.client_states import (
+    STATE_TENSOR,
+    TOKEN_FILE,
+    StateOffer,
+    unpacked_state,
+)
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.state_transfer import StateTransfer
 from fluffle.worker.services.turn import Train
 

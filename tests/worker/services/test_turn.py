@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluffle.schemas import Assignment, ClientUpdate, Experiment, GlobalModel, Plan, RunStamp
-from fluffle.worker.services.answers import delta
-from fluffle.worker.services.simulated import SimulatedDevices
+from fluffle.worker.services.simulated_devices import SimulatedDevices
 from fluffle.worker.services.turn import (
     Action,
     Available,
@@ -27,6 +26,7 @@ from fluffle.worker.services.turn import (
     turn_of,
     verdict,
 )
+from fluffle.worker.services.turn_answers import delta
 
 
 def run(started: int = 10, epoch: int = 2) -> RunStamp:

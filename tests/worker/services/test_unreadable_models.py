@@ -14,7 +14,7 @@ from fluffle.broker import Envelope
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.schemas import Experiment, GlobalModel, Plan, RunStamp
 from fluffle.schemas.messages import order
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.services.shutdown import Shutdown
 from fluffle.worker.services.slot import Slot, SlotContext
 

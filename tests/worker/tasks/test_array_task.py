@@ -20,8 +20,8 @@ from fluffle.aggregator.service import AggregatorService
 from fluffle.broker.embedded import EmbeddedBroker
 from fluffle.results.export import export
 from fluffle.schemas import Experiment, UserError
-from fluffle.worker.site.gate import Gate
-from fluffle.worker.site.service import ResidentService
+from fluffle.site.gate.gate import Gate
+from fluffle.site.service.service import ResidentService
 from fluffle.worker.tasks import registry as tasks
 
 TASK = """

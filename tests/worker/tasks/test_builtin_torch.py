@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import fluffle as fl
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.tasks.built_in.torch_tasks import TORCH_TASKS
 
 torch = pytest.importorskip("torch")

@@ -15,7 +15,7 @@ import pytest
 from fluffle.plugins import user_code
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.tasks import registry as tasks
 from fluffle.worker.tasks.registry import load_task, open_data
 from fluffle.worker.tasks.task import Task

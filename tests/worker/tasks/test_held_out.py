@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.tasks.registry import TASKS
 from tests.worker.test_validation import made
 

@@ -13,7 +13,7 @@ pytest.importorskip("tensorflow")
 import tensorflow as tf
 
 import fluffle as fl
-from fluffle.schemas.tables.data import PartitionTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable
 from fluffle.worker.engines.keras_warnings import advise
 from fluffle.worker.engines.tensorflow.dry_run import try_once
 from tests.worker.tasks.without_targets import NoLoss, OwnSteps, X, check, check_like_fit

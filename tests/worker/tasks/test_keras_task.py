@@ -17,7 +17,7 @@ from scipy.sparse import csr_matrix
 import fluffle as fl
 from fluffle.plugins.user_code import file_of, give
 from fluffle.schemas import Plan, UserError
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.engines.tensorflow.dry_run import try_out
 from fluffle.worker.engines.tensorflow.trainer import Trainer
 from fluffle.worker.tasks.keras.clone import batch_of, twin_of

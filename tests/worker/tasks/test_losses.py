@@ -11,8 +11,8 @@ import pytest
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.schemas.tables.data import PartitionTable
-from fluffle.worker.data.structure import Examples
+from fluffle.schemas.tables.task_and_partition import PartitionTable
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.task import Task

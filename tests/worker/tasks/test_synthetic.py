@@ -7,7 +7,7 @@ import pytest
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.datasets.recipe import Dataset
 from fluffle.worker.datasets.synthetic import generate
 from fluffle.worker.tasks.built_in.synthetic import SyntheticLr

@@ -12,7 +12,7 @@ import pytest
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, Tensors, UserError, tensors_sha256
 from fluffle.worker import datasets
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.datasets import shakespeare
 from fluffle.worker.engines.runtime import configure
 from fluffle.worker.tasks.built_in import keras_tasks

@@ -13,8 +13,8 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.plugins.registry import FOLDER
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.simulation.virtual import VirtualRun
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.simulation.virtual_run import VirtualRun
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.training.interface import Job
 from tests.docs import example
 

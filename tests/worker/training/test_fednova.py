@@ -12,7 +12,7 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan, Tensors
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.devices import Devices
 from tests.marks import nightly_case
 from tests.worker.softmax import Point, gradient, steps_of

@@ -11,7 +11,7 @@ import pytest
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan, Tensors, tensors_sha256
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.training.interface import Job
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]

@@ -15,7 +15,7 @@ from keras import layers
 
 from fluffle.plugins.user_code import give
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
 from fluffle.worker.tasks.registry import load_task

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
-from fluffle.simulation.virtual import VirtualRun
+from fluffle.simulation.virtual_run import VirtualRun
 from fluffle.worker.training.interface import Job
 from tests.marks import nightly_case
 from tests.worker.softmax import Point, gradient, steps_of

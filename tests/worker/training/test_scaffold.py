@@ -15,8 +15,8 @@ from fluffle.aggregator.ledger.writer import Ledger
 from fluffle.aggregator.run_context import RunContext
 from fluffle.schemas import Experiment, Plan, Tensors, tensors_sha256
 from fluffle.schemas.tensors import model_groups
-from fluffle.simulation.virtual import VirtualRun
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.simulation.virtual_run import VirtualRun
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.training.interface import Job
 from tests.marks import nightly_case
 from tests.worker.softmax import Point, gradient, steps_of

@@ -25,11 +25,11 @@ from fluffle.plugins.user_code import give
 from fluffle.results.export import state_of
 from fluffle.schemas import Experiment, Plan, Tensors, UserError
 from fluffle.schemas.tensors import FROZEN, model_groups
-from fluffle.simulation.virtual import VirtualRun
-from fluffle.worker.data.structure import Examples
+from fluffle.simulation.virtual_run import VirtualRun
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.engines.dry_run import check
 from fluffle.worker.engines.registry import make_trainer
-from fluffle.worker.services.client_state import ClientStates
+from fluffle.worker.services.client_state_store import ClientStates
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import Job

@@ -8,10 +8,10 @@ from collections.abc import Collection
 
 from fluffle.schemas import Experiment, UserError
 from fluffle.schemas.messages import VALIDATION
-from fluffle.schemas.tables import data
+from fluffle.schemas.tables import task_and_partition
 from fluffle.schemas.tensors import copied, spec
 from fluffle.worker.checks.metrics import check_metrics
-from fluffle.worker.engines.arrays.parts import check_parts
+from fluffle.worker.engines.arrays.test_data_check import check_parts
 from fluffle.worker.engines.arrays.trainer import (
     NO_STRAGGLERS,
     accepted,
@@ -20,10 +20,10 @@ from fluffle.worker.engines.arrays.trainer import (
     first_weights,
     has_statistics,
 )
-from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.named_arrays import own_arrays
 from fluffle.worker.tasks.registry import users_code
-from fluffle.worker.tasks.usable import first_usable_client
+from fluffle.worker.tasks.usable_client import first_usable_client
 from fluffle.worker.training.message_size import check_fits
 
 _log = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ def check(task: ArrayTask, experiment: Experiment) -> None:
             "evaluation.examples: evaluate() of an ArrayTask chooses its examples itself. Remove "
             "this key."
         )
-    if experiment.task.validation not in (None, 0, data.VALIDATION):
+    if experiment.task.validation not in (None, 0, task_and_partition.VALIDATION):
         raise UserError(
             "task.validation does not work with an ArrayTask: hold out examples in your task, and "
             f"return {VALIDATION}accuracy from evaluate()."

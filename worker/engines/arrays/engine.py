@@ -16,7 +16,7 @@ from fluffle.schemas.tables.training import DEFAULT_ENGINE
 from fluffle.worker.engines.arrays import dry_run
 from fluffle.worker.engines.arrays.trainer import ArrayTrainer, begin_run
 from fluffle.worker.engines.interface import STEPS_NEED_EXAMPLES, Engine, of_other_framework
-from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.named_arrays import own_arrays, readable, write_npz
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import InitialWeights

@@ -13,8 +13,8 @@ from functools import lru_cache
 from inspect import isfunction
 from typing import Any
 
-from fluffle.base.generators import ONE_AT_A_TIME
-from fluffle.worker.tasks.arrays import ArrayTask
+from fluffle.base.global_random import ONE_AT_A_TIME
+from fluffle.worker.tasks.array_task import ArrayTask
 
 #: Models of PyTorch, Keras and scikit-learn have one of these methods.
 _METHODS_OF_MODELS = ("load_state_dict", "set_weights", "set_params")

@@ -15,7 +15,6 @@ import numpy as np
 
 from fluffle.base.logs import WarnOnce
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.extras import checked_extras, extras_in
 from fluffle.schemas.messages import VALIDATION
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.tensors import (
@@ -28,10 +27,10 @@ from fluffle.schemas.tensors import (
     model_groups,
     spec,
 )
-from fluffle.worker.engines.arrays.generators import Seeding
-from fluffle.worker.engines.arrays.torch_mode import EvaluationMode
-from fluffle.worker.tasks.arrays import ArrayTask
-from fluffle.worker.tasks.by_client import ByClient, Indices
+from fluffle.schemas.weights.extras import checked_extras, extras_in
+from fluffle.worker.engines.arrays.seeding import Seeding
+from fluffle.worker.engines.arrays.torch_eval_mode import EvaluationMode
+from fluffle.worker.tasks.array_task import ArrayTask
 from fluffle.worker.tasks.earlier import users_arguments
 from fluffle.worker.tasks.named_arrays import (
     as_tensor,
@@ -42,6 +41,7 @@ from fluffle.worker.tasks.named_arrays import (
     tensor_name,
     travelling,
 )
+from fluffle.worker.tasks.per_client_metrics import ByClient, Indices
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.running_statistics import (
     named_statistics,

@@ -9,7 +9,6 @@ import jax
 
 from fluffle.schemas import Experiment
 from fluffle.schemas.tables.algorithms import may_read_extras
-from fluffle.worker.aliases import Tensor
 from fluffle.worker.checks.data_warnings import doubt
 from fluffle.worker.checks.labels import (
     check_arrays,
@@ -18,10 +17,10 @@ from fluffle.worker.checks.labels import (
     check_outputs,
     check_tokens,
 )
+from fluffle.worker.checks.logger import log
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
-from fluffle.worker.checks.model_warnings import log
-from fluffle.worker.data.structure import targets_or_none
+from fluffle.worker.data.nested_arrays import targets_or_none
 from fluffle.worker.engines.jax.trainer import JaxTrainer
 from fluffle.worker.engines.keras_targets import check_needs_no_targets
 from fluffle.worker.engines.keras_warnings import advise
@@ -29,7 +28,8 @@ from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import new_model
-from fluffle.worker.training.keras.over_all import try_metrics
+from fluffle.worker.training.keras.dataset_metrics import try_metrics
+from fluffle.worker.type_aliases import Tensor
 
 
 def check(task: Task, experiment: Experiment, trainer: JaxTrainer) -> None:

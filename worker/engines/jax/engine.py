@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING
-from fluffle.worker.engines.jax.gathered import BundlingTrainer
+from fluffle.worker.engines.jax.lane_batching import BundlingTrainer
 from fluffle.worker.engines.keras_engine import KerasEngine
 from fluffle.worker.engines.nvidia_driver import OLDEST_DRIVERS
-from fluffle.worker.engines.per_plan import PerPlan
+from fluffle.worker.engines.plan_cache import PerPlan
 from fluffle.worker.tasks.registry import load_task, users_code
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.interface import LocalTrainer
@@ -69,7 +69,7 @@ class JaxEngine(KerasEngine):
         check_clients(task, experiment)
 
     def check_for_auto(self, plan: Plan) -> None:
-        from fluffle.worker.engines.jax.support import check_algorithm, is_slower
+        from fluffle.worker.engines.jax.support_checks import check_algorithm, is_slower
         from fluffle.worker.training.algorithms.registry import algorithm_of
         from fluffle.worker.training.keras.building import new_model
 

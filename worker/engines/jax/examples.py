@@ -15,10 +15,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from fluffle.base.sizes import human_bytes
-from fluffle.worker.data.structure import count_of, mapped
+from fluffle.worker.data.nested_arrays import count_of, mapped
 from fluffle.worker.engines.gpu_budget import Reservation, reserve
-from fluffle.worker.engines.jax.layout import Layout
-from fluffle.worker.tasks.keras.weighting import weights_of
+from fluffle.worker.engines.jax.step_layout import Layout
+from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.training.keras.building import BUILDING
 

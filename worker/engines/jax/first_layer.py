@@ -21,8 +21,8 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, Literal
 
-from fluffle.worker.engines.jax.convolutions import rewritten
-from fluffle.worker.engines.jax.layout import Shape
+from fluffle.worker.engines.jax.convolution_rewrite import rewritten
+from fluffle.worker.engines.jax.step_layout import Shape
 
 C = TypeVar("C")
 Values = list[Any]

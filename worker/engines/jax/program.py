@@ -20,13 +20,13 @@ import keras
 import numpy as np
 
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.worker.data.structure import mapped, targets_or_none
-from fluffle.worker.engines.jax.convolutions import rewritten
+from fluffle.worker.data.nested_arrays import mapped, targets_or_none
+from fluffle.worker.engines.jax.convolution_rewrite import rewritten
 from fluffle.worker.engines.jax.first_layer import Carry, Row, first_layer, repeated
-from fluffle.worker.engines.jax.layout import Layout, Shape
-from fluffle.worker.engines.jax.support import convolves_on_cpu, steps_plainly
+from fluffle.worker.engines.jax.step_layout import Layout, Shape
+from fluffle.worker.engines.jax.support_checks import convolves_on_cpu, steps_plainly
 from fluffle.worker.keras_internals import clear_losses, learning_rate_of
-from fluffle.worker.tasks.keras.weighting import along
+from fluffle.worker.tasks.keras.sample_weights import along
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context
 from fluffle.worker.training.algorithms.registry import algorithms_code, algorithms_loss
 from fluffle.worker.training.keras.micro_batches import divisor_of

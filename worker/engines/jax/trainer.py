@@ -23,13 +23,13 @@ import numpy as np
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.devices import DevicesTable
 from fluffle.schemas.tensors import group, named
-from fluffle.worker.aliases import Nested
-from fluffle.worker.data.structure import count_of, mapped, targets_or_none
-from fluffle.worker.engines.jax.asking import Kind, called
-from fluffle.worker.engines.jax.compiled import Programs
-from fluffle.worker.engines.jax.drawing import Drawing
+from fluffle.worker.data.nested_arrays import count_of, mapped, targets_or_none
+from fluffle.worker.engines.jax.algorithm_calls import Kind, called
 from fluffle.worker.engines.jax.examples import Examples
-from fluffle.worker.engines.jax.layout import (
+from fluffle.worker.engines.jax.program import Program
+from fluffle.worker.engines.jax.program_cache import Programs
+from fluffle.worker.engines.jax.random_inputs import Drawing
+from fluffle.worker.engines.jax.step_layout import (
     Indices,
     Layout,
     Shape,
@@ -38,8 +38,7 @@ from fluffle.worker.engines.jax.layout import (
     rounded,
     shape_of,
 )
-from fluffle.worker.engines.jax.program import Program
-from fluffle.worker.engines.jax.support import (
+from fluffle.worker.engines.jax.support_checks import (
     check_algorithm,
     check_plan,
     check_supported,
@@ -50,17 +49,18 @@ from fluffle.worker.engines.jax.support import (
 )
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
-from fluffle.worker.tasks.usable import first_usable_client
+from fluffle.worker.tasks.usable_client import first_usable_client
 from fluffle.worker.training.algorithms.base import Algorithm, Given, Turn, TurnOf
 from fluffle.worker.training.algorithms.registry import algorithms_code
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.keras.building import BUILDING, floats
+from fluffle.worker.training.keras.dataset_metrics import Predicted, outputs_of
 from fluffle.worker.training.keras.local_state import recurrent_states
-from fluffle.worker.training.keras.over_all import Predicted, outputs_of
 from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import values_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.seeds import Purpose, Streams, optimizer_group
+from fluffle.worker.type_aliases import Nested
 
 T = TypeVar("T")
 

@@ -12,10 +12,10 @@ import tensorflow as tf
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Leaf, Nested, Tensor
-from fluffle.worker.data.structure import count_of, mapped
-from fluffle.worker.tasks.keras.weighting import weights_of
+from fluffle.worker.data.nested_arrays import count_of, mapped
+from fluffle.worker.tasks.keras.sample_weights import weights_of
 from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.type_aliases import Leaf, Nested, Tensor
 
 
 class Batches:

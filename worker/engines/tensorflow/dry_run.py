@@ -13,7 +13,6 @@ from weakref import WeakSet
 from fluffle.base.errors import printable
 from fluffle.plugins import user_code
 from fluffle.schemas import Experiment, Plan, UserError
-from fluffle.worker.aliases import Tensor
 from fluffle.worker.checks.data_warnings import doubt
 from fluffle.worker.checks.labels import (
     check_arrays,
@@ -22,17 +21,24 @@ from fluffle.worker.checks.labels import (
     check_outputs,
     check_tokens,
 )
+from fluffle.worker.checks.logger import log
 from fluffle.worker.checks.metrics import check_metrics
 from fluffle.worker.checks.missing_values import check_numbers
-from fluffle.worker.checks.model_warnings import log
-from fluffle.worker.data.structure import Examples, count_of, mapped, named_leaves, targets_or_none
+from fluffle.worker.data.nested_arrays import (
+    Examples,
+    count_of,
+    mapped,
+    named_leaves,
+    targets_or_none,
+)
 from fluffle.worker.engines.installed import check_installed
 from fluffle.worker.engines.keras_warnings import advise
 from fluffle.worker.tasks.keras.clone import batch_of
 from fluffle.worker.tasks.keras.losses import compile_model, metrics_over_all
-from fluffle.worker.tasks.keras.weighting import along, weights_of
+from fluffle.worker.tasks.keras.sample_weights import along, weights_of
 from fluffle.worker.tasks.registry import TASKS, users_code
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.type_aliases import Tensor
 
 if TYPE_CHECKING:
     import keras
@@ -92,11 +98,11 @@ def try_out(
 
     from fluffle.worker.engines.keras_targets import check_needs_no_targets
     from fluffle.worker.engines.tensorflow.batches import tensor
+    from fluffle.worker.engines.tensorflow.custom_train_step import NO_STREAM
     from fluffle.worker.engines.tensorflow.gradients import gradients_of
-    from fluffle.worker.engines.tensorflow.own_step import NO_STREAM
     from fluffle.worker.training.keras.building import new_model
+    from fluffle.worker.training.keras.dataset_metrics import try_metrics
     from fluffle.worker.training.keras.micro_batches import check_losses, divisor_of
-    from fluffle.worker.training.keras.over_all import try_metrics
     from fluffle.worker.training.keras.variables import (
         check_model,
         has_own,

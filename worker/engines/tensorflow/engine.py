@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from fluffle.base.invocation import to_install
+from fluffle.base.command_lines import to_install
 from fluffle.schemas import Experiment, Plan, UserError
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, STEPS_NEED_EXAMPLES
 from fluffle.worker.engines.keras_engine import KerasEngine
-from fluffle.worker.engines.start_messages import missing_libraries
 from fluffle.worker.engines.tensorflow import dry_run
+from fluffle.worker.engines.tensorflow_log_filter import missing_libraries
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import StreamedTask, Task
 from fluffle.worker.training.interface import LocalTrainer
@@ -52,8 +52,8 @@ class TensorFlowEngine(KerasEngine):
         if streams and plan.training.steps:
             raise UserError(STEPS_NEED_EXAMPLES)
         with IMPORTING:
-            from fluffle.worker.engines.tensorflow.own_step import OwnStepTrainer
-            from fluffle.worker.engines.tensorflow.streamed import StreamingTrainer
+            from fluffle.worker.engines.tensorflow.custom_train_step import OwnStepTrainer
+            from fluffle.worker.engines.tensorflow.streaming_trainer import StreamingTrainer
             from fluffle.worker.engines.tensorflow.trainer import Trainer
         if streams and (plan.asks or plan.training.algorithm not in (None, "fedprox")):
             what = plan.training.algorithm or "scaffold and fednova"

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 import tensorflow as tf
 
-from fluffle.worker.aliases import Tensor
-from fluffle.worker.engines.tensorflow.execution import Execution
+from fluffle.worker.engines.tensorflow.cpu_execution import Execution
 from fluffle.worker.engines.tensorflow.gpu import HOST
 from fluffle.worker.engines.tensorflow.gpu_execution import GpuExecution
 from fluffle.worker.engines.tensorflow.step_counter import StepCounter
+from fluffle.worker.type_aliases import Tensor
 
 AnyExecution = Execution | GpuExecution
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import tensorflow as tf
 
-from fluffle.worker.aliases import Variable
 from fluffle.worker.engines.gpu_budget import Reservation, reserve
-from fluffle.worker.engines.gpus import free_bytes
+from fluffle.worker.engines.gpu_discovery import free_bytes
+from fluffle.worker.type_aliases import Variable
 
 #: TensorFlow's name for the processor and the memory of the machine itself.
 HOST = "/CPU:0"

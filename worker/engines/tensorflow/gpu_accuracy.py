@@ -9,8 +9,8 @@ from __future__ import annotations
 import keras
 import tensorflow as tf
 
-from fluffle.worker.aliases import Tensor
 from fluffle.worker.keras_internals import replace_function
+from fluffle.worker.type_aliases import Tensor
 
 
 def keep_accuracy_on_gpu(model: keras.Model) -> None:

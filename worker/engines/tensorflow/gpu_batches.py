@@ -13,12 +13,12 @@ import math
 import tensorflow as tf
 
 from fluffle.base.sizes import human_bytes
-from fluffle.worker.aliases import Nested, Tensor
-from fluffle.worker.data.structure import leaves
+from fluffle.worker.data.nested_arrays import leaves
 from fluffle.worker.engines.gpu_budget import Reservation
 from fluffle.worker.engines.tensorflow.batches import Batches
 from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.type_aliases import Nested, Tensor
 
 _log = logging.getLogger(__name__)
 

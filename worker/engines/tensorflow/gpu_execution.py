@@ -17,12 +17,12 @@ import tensorflow as tf
 
 from fluffle.base.errors import printable
 from fluffle.base.logs import WarnOnce
-from fluffle.worker.aliases import Graph, Nested, Tensor
 from fluffle.worker.engines.tensorflow.batches import Batches, size_of
 from fluffle.worker.engines.tensorflow.gpu import gpu_in_use
 from fluffle.worker.engines.tensorflow.internals import dtype_behind
 from fluffle.worker.engines.tensorflow.xla_check import xla_failure
 from fluffle.worker.keras_internals import layers_of
+from fluffle.worker.type_aliases import Graph, Nested, Tensor
 
 _log = logging.getLogger(__name__)
 _say_once = WarnOnce(_log, logging.INFO)

@@ -15,9 +15,9 @@ from typing import Any
 import tensorflow as tf
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.engines.tensorflow.schedules import LocalOptimizer
+from fluffle.worker.type_aliases import Gradient, Tensor, Variable
 
 _FIRST_SCALE = 2.0**15
 _GROWS_AFTER = 2000

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from fluffle.worker.aliases import Graph, Tensor
+from fluffle.worker.type_aliases import Graph, Tensor
 
 #: Modules of TensorFlow, each with an optional package that it imports although training does not
 #: need it.

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from fluffle.worker.aliases import Gradient, Tensor
 from fluffle.worker.training.algorithms.base import Batch
+from fluffle.worker.type_aliases import Gradient, Tensor
 
 #: Returns the loss of a batch, its gradients, and the result of ``divisor_of``.
 Differentiate = Callable[[Batch], tuple[Tensor, list[Gradient], Tensor | None]]

@@ -13,9 +13,9 @@ from typing import Any
 import tensorflow as tf
 
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.training.keras.optimizers import build, of_keras
+from fluffle.worker.type_aliases import Gradient, Tensor, Variable
 
 
 def make(table: TrainingTable, variables: Sequence[Variable]) -> _Fused | OfKeras:

@@ -12,14 +12,14 @@ import numpy as np
 import tensorflow as tf
 
 from fluffle.schemas import Tensors
-from fluffle.schemas.tables.schedules import Cosine, Linear, Schedule, StepDecay
+from fluffle.schemas.tables.learning_rate_schedules import Cosine, Linear, Schedule, StepDecay
 from fluffle.schemas.tables.training import TrainingTable
 from fluffle.schemas.tensors import group, named
-from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.engines.tensorflow import optimizers
 from fluffle.worker.engines.tensorflow.gpu import counter
 from fluffle.worker.training.interface import Job
 from fluffle.worker.training.seeds import Purpose, optimizer_group
+from fluffle.worker.type_aliases import Gradient, Tensor, Variable
 
 
 class LocalOptimizer:

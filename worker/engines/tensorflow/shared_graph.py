@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from fluffle.worker.aliases import Graph, Tensor, Variable
 from fluffle.worker.engines.tensorflow.internals import dtype_behind
+from fluffle.worker.type_aliases import Graph, Tensor, Variable
 
 
 def with_other_variables(

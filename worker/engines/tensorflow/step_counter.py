@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 import tensorflow as tf
 
 from fluffle.worker.engines.tensorflow.gpu import HOST
-from fluffle.worker.training.pulse import counting, is_watched
+from fluffle.worker.training.progress import counting, is_watched
 
 
 class StepCounter:

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from fluffle.base.sizes import MIB
 from fluffle.schemas.tensors import Array
-from fluffle.worker.aliases import Tensor
+from fluffle.worker.type_aliases import Tensor
 
 #: The largest number of bytes to keep. The cache always keeps one model, even if this model is
 #: larger.

@@ -20,11 +20,10 @@ from numpy.typing import NDArray
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.tables.algorithms import ALGORITHMS
 from fluffle.schemas.tensors import Array
-from fluffle.worker.aliases import Nested
-from fluffle.worker.data.structure import mapped, targets_or_none
+from fluffle.worker.data.nested_arrays import mapped, targets_or_none
 from fluffle.worker.engines.tensorflow.batches import Batches, size_of
+from fluffle.worker.engines.tensorflow.cpu_execution import Execution
 from fluffle.worker.engines.tensorflow.epochs import AnyExecution, Epochs
-from fluffle.worker.engines.tensorflow.execution import Execution
 from fluffle.worker.engines.tensorflow.gpu import HOST, Gpu, gpu_in_use
 from fluffle.worker.engines.tensorflow.gpu_accuracy import keep_accuracy_on_gpu
 from fluffle.worker.engines.tensorflow.gpu_batches import batches_for
@@ -38,21 +37,22 @@ from fluffle.worker.engines.tensorflow.step_counter import StepCounter
 from fluffle.worker.engines.tensorflow.tensor_cache import TensorCache
 from fluffle.worker.engines.tensorflow.turn_values import ValuesOfTurn
 from fluffle.worker.tasks.keras.losses import compile_model
-from fluffle.worker.tasks.keras.weighting import along
+from fluffle.worker.tasks.keras.sample_weights import along
 from fluffle.worker.tasks.task import Task
 from fluffle.worker.training.algorithms.base import Algorithm, Batch, Context, Given
 from fluffle.worker.training.algorithms.registry import algorithms_code, algorithms_loss
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped, watched
 from fluffle.worker.training.keras.building import BUILDING, floats
+from fluffle.worker.training.keras.dataset_metrics import Predicted, outputs_of
 from fluffle.worker.training.keras.local_state import forget
 from fluffle.worker.training.keras.micro_batches import divisor_of
-from fluffle.worker.training.keras.over_all import Predicted, outputs_of
 from fluffle.worker.training.keras.trainer import KerasTrainer
 from fluffle.worker.training.keras.variables import has_own, tables_of, weights_of
 from fluffle.worker.training.model_trainer import EVALUATION_BATCH
 from fluffle.worker.training.phases import Stage
 from fluffle.worker.training.seeds import Purpose
+from fluffle.worker.type_aliases import Nested
 
 _bases = TensorCache()
 #: The examples of each task, by part, device, and whether they are trained.

@@ -9,8 +9,8 @@ import numpy as np
 import tensorflow as tf
 
 from fluffle.schemas import Tensors
-from fluffle.worker.aliases import Tensor, Variable
 from fluffle.worker.training.algorithms.base import Given, check_shape
+from fluffle.worker.type_aliases import Tensor, Variable
 
 
 class ValuesOfTurn:

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import Experiment, Plan, Tensors
-from fluffle.schemas.provenance import Trial
+from fluffle.schemas.metadata.provenance import Trial
 from fluffle.worker.checks.clients import check_clients
 from fluffle.worker.engines.interface import IMPORTING, Engine, of_other_framework
 from fluffle.worker.engines.model_files import names_adapter
@@ -46,7 +46,7 @@ class TorchEngine(Engine):
 
     def gpu_name(self) -> str | None:
         with IMPORTING:
-            from fluffle.worker.engines.torch.process import gpu_name
+            from fluffle.worker.engines.torch.device.selection import gpu_name
         return gpu_name()
 
     def why_no_gpu(self) -> str:
@@ -64,18 +64,19 @@ class TorchEngine(Engine):
         return None if torch.version.cuda is None else int(torch.version.cuda.partition(".")[0])
 
     def free_models(self) -> int:
-        from fluffle.worker.engines.torch.memory import free_unused, model_bytes
+        from fluffle.worker.engines.torch.device.memory import free_unused, model_bytes
 
         free_unused()
         return model_bytes()
 
     def trainings_per_gpu(self) -> int | None:
-        from fluffle.worker.engines.torch.memory import trainings_per_gpu
+        from fluffle.worker.engines.torch.device.memory import trainings_per_gpu
 
         return trainings_per_gpu()
 
     def check(self, task: Task, experiment: Experiment) -> None:
-        from fluffle.worker.engines.torch import dry_run, memory
+        from fluffle.worker.engines.torch.checks import dry_run
+        from fluffle.worker.engines.torch.device import memory
 
         plan = Plan.of(experiment, "delta", code=task.code_dir)
         dry_run.try_out(plan, experiment)
@@ -84,14 +85,14 @@ class TorchEngine(Engine):
 
     def make_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
-            from fluffle.worker.engines.torch.remedies import naming_remedies
+            from fluffle.worker.engines.torch.device.error_hints import naming_remedies
             from fluffle.worker.engines.torch.trainer import TorchTrainer
         with naming_remedies(), users_code(load_task(plan)):
             return TorchTrainer(plan)
 
     def trial(self, plan: Plan) -> Trial | None:
-        from fluffle.worker.engines.torch.memory import free_unused
-        from fluffle.worker.engines.torch.trial import trial_of
+        from fluffle.worker.engines.torch.checks.task_fingerprint import trial_of
+        from fluffle.worker.engines.torch.device.memory import free_unused
 
         trial = None
         # The task has passed its checks, and may fail only because of the trial's weights.
@@ -102,7 +103,7 @@ class TorchEngine(Engine):
 
     def make_tried_trainer(self, plan: Plan) -> TorchTrainer:
         with IMPORTING:
-            from fluffle.worker.engines.torch import dry_run
+            from fluffle.worker.engines.torch.checks import dry_run
         dry_run.try_once(plan)
         return self.make_trainer(plan)
 
@@ -111,31 +112,31 @@ class TorchEngine(Engine):
 
         state: the state of a client, for this client's own model.
         """
-        from fluffle.worker.engines.torch.files import loaded
+        from fluffle.worker.engines.torch.model.files import loaded
 
         return loaded(plan, weights, state).model
 
     def predict(self, model: nn.Module, task: Task | None, x: NDArray[np.float32]) -> Any:
-        from fluffle.worker.engines.torch.inference import outputs_of
+        from fluffle.worker.engines.torch.model.inference import outputs_of
 
         assert task is not None
         return outputs_of(model, task, x)
 
     def save(self, model: nn.Module, plan: Plan, path: Path) -> None:
         """Write the model's ``state_dict`` as a safetensors file. Raises: UserError, OSError."""
-        from fluffle.worker.engines.torch.files import save
+        from fluffle.worker.engines.torch.model.files import save
 
         save(model.state_dict(), path)
 
     def save_trained(
         self, plan: Plan, weights: Tensors, state: Tensors | None, folder: Path, prefix: str = ""
     ) -> Path:
-        from fluffle.worker.engines.torch.files import loaded, save_trained
+        from fluffle.worker.engines.torch.model.files import loaded, save_trained
 
         return save_trained(loaded(plan, weights, state), state, folder, prefix)
 
     def save_adapter(self, plan: Plan, weights: Tensors, state: Tensors | None, path: Path) -> None:
-        from fluffle.worker.engines.torch.files import loaded, save_adapter
+        from fluffle.worker.engines.torch.model.files import loaded, save_adapter
 
         save_adapter(loaded(plan, weights, state), state, path)
 
@@ -154,7 +155,7 @@ class TorchEngine(Engine):
 
 
 def _from_state_dict(plan: Plan, source: Path | Mapping[str, Any]) -> InitialWeights:
-    from fluffle.worker.engines.torch.files import initial
+    from fluffle.worker.engines.torch.model.files import initial
 
     with users_code(load_task(plan)):
         return initial(plan, source)

@@ -12,44 +12,48 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fluffle.base.generators import seeded
+from fluffle.base.global_random import seeded
 from fluffle.schemas import Plan, Tensors, UserError
-from fluffle.schemas.spread import MEASURES
+from fluffle.schemas.metrics.client_spread import MEASURES
 from fluffle.schemas.tensors import Array, group, not_finite, spec, tensors_sha256
-from fluffle.worker.aliases import Gradient
-from fluffle.worker.data.structure import labels_of, mapped
-from fluffle.worker.engines.torch.batches import Batches, TorchBatch
-from fluffle.worker.engines.torch.calls import Calls
-from fluffle.worker.engines.torch.copies import arrays_of, tensors_on
-from fluffle.worker.engines.torch.lightning import Counters
-from fluffle.worker.engines.torch.members import move_members
-from fluffle.worker.engines.torch.meter import Meter
-from fluffle.worker.engines.torch.micro_batches import MicroBatches, Parts
-from fluffle.worker.engines.torch.objective import Objective, Result
-from fluffle.worker.engines.torch.of_monai import can_be_joined
-from fluffle.worker.engines.torch.optimizers import LOSS_SCALES, GradientOverflow, LocalOptimizer
-from fluffle.worker.engines.torch.order import EpochSampler
-from fluffle.worker.engines.torch.predictions import Mean
-from fluffle.worker.engines.torch.probe import Probe
-from fluffle.worker.engines.torch.process import device, on_one_core, use_one_core
-from fluffle.worker.engines.torch.remedies import naming_remedies
-from fluffle.worker.engines.torch.resolution import resolved
+from fluffle.worker.data.nested_arrays import labels_of, mapped
+from fluffle.worker.engines.torch.contract.probe import Probe
+from fluffle.worker.engines.torch.contract.resolution import resolved
+from fluffle.worker.engines.torch.data.batches import Batches, TorchBatch
+from fluffle.worker.engines.torch.data.sampling import EpochSampler
+from fluffle.worker.engines.torch.device.error_hints import naming_remedies
+from fluffle.worker.engines.torch.device.selection import device, on_one_core, use_one_core
+from fluffle.worker.engines.torch.device.task_tensors import move_members
+from fluffle.worker.engines.torch.device.transfers import arrays_of, tensors_on
+from fluffle.worker.engines.torch.lightning_counters import Counters
+from fluffle.worker.engines.torch.model.weights import new_weights
+from fluffle.worker.engines.torch.monai_support import can_be_joined
+from fluffle.worker.engines.torch.step.algorithm_calls import Calls
+from fluffle.worker.engines.torch.step.forward_and_loss import Objective, Result
+from fluffle.worker.engines.torch.step.metric_meter import Meter
+from fluffle.worker.engines.torch.step.micro_batches import MicroBatches, Parts
+from fluffle.worker.engines.torch.step.optimizers import (
+    LOSS_SCALES,
+    GradientOverflow,
+    LocalOptimizer,
+)
+from fluffle.worker.engines.torch.step.predictions import Mean
 from fluffle.worker.engines.torch.tensors import view_of
-from fluffle.worker.engines.torch.weights import new_weights
-from fluffle.worker.metrics.scores import Scores
-from fluffle.worker.tasks.by_client import Indices
+from fluffle.worker.metrics.binary_scores import Scores
+from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.registry import users_code
 from fluffle.worker.tasks.torch.loaders import check_agrees
 from fluffle.worker.tasks.torch.task import TorchTask, loading_of, part_read
 from fluffle.worker.training.algorithms.base import Algorithm, Context, Given, OfBatch, check_shape
 from fluffle.worker.training.algorithms.registry import algorithms_code
-from fluffle.worker.training.confusion import counted
+from fluffle.worker.training.confusion_matrix import counted
 from fluffle.worker.training.interface import Job, TrainingResult
 from fluffle.worker.training.interrupt import TrainingStopped
 from fluffle.worker.training.message_size import check_fits
 from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
-from fluffle.worker.training.pulse import Steps, counting
+from fluffle.worker.training.progress import Steps, counting
 from fluffle.worker.training.seeds import Purpose
+from fluffle.worker.type_aliases import Gradient
 
 Stop = Callable[[], bool] | None
 ContextOf = Callable[[Calls], Context]

@@ -14,17 +14,23 @@ import numpy as np
 import pyarrow as pa
 
 from fluffle.schemas import UserError
-from fluffle.schemas.mapping import TableMapping
+from fluffle.schemas.metadata.column_mapping import TableMapping
 from fluffle.schemas.tables.columns import Columns, DeclaredColumn
-from fluffle.worker.files import arrow
-from fluffle.worker.files.columns import Column
-from fluffle.worker.files.file_table import FileTable
-from fluffle.worker.files.fit import ColumnFit, fits_in, has_column, notes_of, table_in
-from fluffle.worker.files.scans.facts import CONVERT, is_dicom, is_inside
-from fluffle.worker.files.scans.layout import Layout, Row, joined
-from fluffle.worker.files.sheets import Sheet, only_features
-from fluffle.worker.files.table_source import tables_in
-from fluffle.worker.files.understood import several, some
+from fluffle.worker.files.reading_summary import several, some
+from fluffle.worker.files.scans.path_patterns import Layout, Row, joined
+from fluffle.worker.files.scans.scan_statistics import CONVERT, is_dicom, is_inside
+from fluffle.worker.files.study_columns.column_matching import (
+    ColumnFit,
+    fits_in,
+    has_column,
+    notes_of,
+    table_in,
+)
+from fluffle.worker.files.table_formats.sheet import Sheet, only_features
+from fluffle.worker.files.table_parsing import arrow_columns
+from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_parsing.file_table import FileTable
+from fluffle.worker.files.table_parsing.source_files import tables_in
 
 #: A message names examples from so many entries of the data.
 _LOOKED_AT = 1000
@@ -74,7 +80,7 @@ class Listing:
                 'column with paths, or a layout such as path = "scans/{patient}.nii.gz".'
             )
         whole = table.sheet.columns[table.place_of(self._own(column.name))]
-        cells = arrow.texts(arrow.cells_of(whole, table.rows))
+        cells = arrow_columns.texts(arrow_columns.cells_of(whole, table.rows))
         return [self._path_in(cells[row.in_table or 0]) for row in self.rows]
 
     def _path_in(self, cell: str) -> str:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.worker.aliases import Nested
-from fluffle.worker.data.structure import Examples
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.datasets import Dataset, Progress, fetch, load, recipe
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.type_aliases import Nested
 
 if TYPE_CHECKING:
     import keras

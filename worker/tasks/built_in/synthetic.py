@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
-from fluffle.worker.data.structure import Examples
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
+from fluffle.worker.data.nested_arrays import Examples
 from fluffle.worker.datasets import Dataset, Progress, synthetic
 from fluffle.worker.tasks.built_in.keras_tasks import StoredTask
 

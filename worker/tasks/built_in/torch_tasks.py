@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from numpy.typing import NDArray
 
-from fluffle.worker.aliases import Nested
 from fluffle.worker.datasets import recipe
 from fluffle.worker.tasks.built_in.keras_tasks import OnDataSet
 from fluffle.worker.tasks.torch.task import TorchTask
+from fluffle.worker.type_aliases import Nested
 
 if TYPE_CHECKING:
     from torch import nn

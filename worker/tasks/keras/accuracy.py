@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluffle.worker.aliases import LossOrMetric
-from fluffle.worker.data.structure import is_structured
+from fluffle.worker.data.nested_arrays import is_structured
 from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.type_aliases import LossOrMetric
 
 if TYPE_CHECKING:
     import keras

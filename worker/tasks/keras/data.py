@@ -9,10 +9,15 @@ from typing import Any, NamedTuple
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.data.batches import NoBatches, are_batches, have_only_inputs, out_of_batches
+from fluffle.worker.data.batched_sources import (
+    NoBatches,
+    are_batches,
+    have_only_inputs,
+    out_of_batches,
+)
 from fluffle.worker.data.client_data import ClientData
-from fluffle.worker.data.joining import joined_examples
-from fluffle.worker.data.structure import Examples, count_of, no_targets, targets_or_none
+from fluffle.worker.data.concatenation import joined_examples
+from fluffle.worker.data.nested_arrays import Examples, count_of, no_targets, targets_or_none
 
 
 class Part(NamedTuple):

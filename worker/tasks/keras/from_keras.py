@@ -11,15 +11,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Leaf
 from fluffle.worker.data.alignment import description_of
-from fluffle.worker.data.batches import are_batches, out_of_batches
-from fluffle.worker.data.declared import owners_among
+from fluffle.worker.data.batched_sources import are_batches, out_of_batches
+from fluffle.worker.data.declared_classes import owners_among
 from fluffle.worker.data.description import Description, described
-from fluffle.worker.data.structure import mapped, no_targets, targets_or_none
+from fluffle.worker.data.nested_arrays import mapped, no_targets, targets_or_none
 from fluffle.worker.tasks.keras.clone import twin_of
 from fluffle.worker.tasks.keras.data import by_client, lacks_targets, part_of
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.type_aliases import Leaf
 
 if TYPE_CHECKING:
     import keras

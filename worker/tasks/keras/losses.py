@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluffle.base.errors import nearest, printable
 from fluffle.schemas import UserError
-from fluffle.schemas.criterion import NAMED
-from fluffle.worker.aliases import LossOrMetric
+from fluffle.schemas.metrics.criterion import NAMED
 from fluffle.worker.keras_internals import compiled_with
 from fluffle.worker.metrics.kinds import by_name, is_over_all
 from fluffle.worker.tasks.keras.accuracy import (
@@ -23,6 +22,7 @@ from fluffle.worker.tasks.keras.accuracy import (
     has_several_labels,
 )
 from fluffle.worker.tasks.task import Task
+from fluffle.worker.type_aliases import LossOrMetric
 
 if TYPE_CHECKING:
     import keras

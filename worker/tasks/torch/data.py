@@ -15,15 +15,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Leaf
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.client_data import ClientData, Rows
-from fluffle.worker.data.declared import owners_among
+from fluffle.worker.data.concatenation import joined_examples
+from fluffle.worker.data.declared_classes import owners_among
 from fluffle.worker.data.description import Described, described
-from fluffle.worker.data.joining import joined_examples
-from fluffle.worker.data.structure import Examples, count_of, leaves, mapped
+from fluffle.worker.data.nested_arrays import Examples, count_of, leaves, mapped
 from fluffle.worker.tasks.torch.labels import Place, is_of_hugging_face, labels_of_items
 from fluffle.worker.tasks.torch.loaders import Loader, unpacked
+from fluffle.worker.type_aliases import Leaf
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from fluffle.base.generators import has_torch
+from fluffle.base.global_random import has_torch
 from fluffle.base.logs import WarnOnce
 from fluffle.schemas import UserError
 

@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from fluffle.base.generators import has_torch
+from fluffle.base.global_random import has_torch
 
 
 @dataclass(frozen=True)

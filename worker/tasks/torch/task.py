@@ -19,23 +19,23 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
 import numpy as np
 from numpy.typing import NDArray
 
+from fluffle.base.command_lines import to_install
 from fluffle.base.errors import describe
-from fluffle.base.generators import seeded
-from fluffle.base.invocation import to_install
+from fluffle.base.global_random import seeded
 from fluffle.plugins.code_files import GIVEN
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.columns import has_files
-from fluffle.schemas.tables.data import PartitionTable, TaskTable
-from fluffle.worker.aliases import Nested, Tensor
+from fluffle.schemas.tables.task_and_partition import PartitionTable, TaskTable
 from fluffle.worker.data.alignment import description_of
 from fluffle.worker.data.description import Description
-from fluffle.worker.data.journal import JOURNAL
+from fluffle.worker.data.reader_log import JOURNAL
 from fluffle.worker.tasks.task import Task, examples_of
 from fluffle.worker.tasks.torch.data import Part, clients_of, owners_as_in, part_of
 from fluffle.worker.tasks.torch.description import described, is_module
 from fluffle.worker.tasks.torch.labels import Place
 from fluffle.worker.tasks.torch.loaders import check_agrees, unpacked
 from fluffle.worker.torch_internals import has_hooks
+from fluffle.worker.type_aliases import Nested, Tensor
 
 if TYPE_CHECKING:
     from torch import nn

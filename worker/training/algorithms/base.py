@@ -21,7 +21,8 @@ This example is FedProx, with its additional term in the loss::
 An experiment selects the algorithm with ``[training] algorithm = "my_file.py:Near"`` and
 ``[training.algorithm_parameters]``. A strategy can also require an algorithm. Each trainer has its
 own object of the algorithm, and uses it for one client at a time. A client's state is in
-``turn.state`` and ``After.keep``, and survives crashes (``fluffle.worker.services.client_state``).
+``turn.state`` and ``After.keep``, and survives crashes
+(``fluffle.worker.services.client_state_store``).
 Code is never sent over the network.
 
 An algorithm with ``engines = ("tensorflow", "jax")`` trains on both engines. The ``loss`` and
@@ -43,7 +44,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 from fluffle.schemas import Plan, Tensors, UserError
 from fluffle.schemas.submodel import Submodel
 from fluffle.schemas.tensors import NAME, Array, copied
-from fluffle.worker.aliases import Gradient, Nested, Tensor, Variable
+from fluffle.worker.type_aliases import Gradient, Nested, Tensor, Variable
 
 if TYPE_CHECKING:
     import keras

@@ -17,9 +17,9 @@ import numpy as np
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import model_groups
-from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
 from fluffle.worker.training.algorithms.fedprox import pulled
+from fluffle.worker.type_aliases import Gradient
 
 #: The prefix of the personal model in a client's state.
 _OWN = "ditto/"

@@ -1,6 +1,6 @@
-"""FedDyn at the client. aggregator/strategies/feddyn.py is the aggregator's half. Acar, Zhao, Matas
-Navarro, Mattina, Whatmough, Saligrama: Federated Learning Based on Dynamic Regularization, arXiv
-2111.04263, Algorithm 1 and equation 1::
+"""FedDyn at the client. aggregator/strategies/methods/feddyn.py is the aggregator's half. Acar,
+Zhao, Matas Navarro, Mattina, Whatmough, Saligrama: Federated Learning Based on Dynamic
+Regularization, arXiv 2111.04263, Algorithm 1 and equation 1::
 
     theta_k = argmin L_k(theta) - <g_k, theta> + alpha / 2 |theta - theta_base|^2
     g_k <- g_k - alpha (theta_k - theta_base)
@@ -18,9 +18,9 @@ import numpy as np
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import Array, named
-from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn
 from fluffle.worker.training.algorithms.fedprox import pulled
+from fluffle.worker.type_aliases import Gradient
 
 
 class FedDyn(Algorithm):

@@ -1,5 +1,5 @@
-"""FedNova at the client. aggregator/strategies/fednova.py is the aggregator's half. Wang, Liu,
-Liang, Joshi, Poor: Tackling the Objective Inconsistency Problem in Heterogeneous Federated
+"""FedNova at the client. aggregator/strategies/methods/fednova.py is the aggregator's half. Wang,
+Liu, Liang, Joshi, Poor: Tackling the Objective Inconsistency Problem in Heterogeneous Federated
 Optimization, arXiv 2007.07481, section 4.
 
 A local solver adds up its tau gradients G with the weights a, so that y - x = -eta G a::

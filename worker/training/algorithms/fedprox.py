@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fluffle.schemas.tables.training import ENGINE_NAMES
-from fluffle.worker.aliases import Gradient, Tensor, Variable
 from fluffle.worker.training.algorithms.base import Algorithm, Context, dense
+from fluffle.worker.type_aliases import Gradient, Tensor, Variable
 
 
 class FedProx(Algorithm):

@@ -17,9 +17,9 @@ from typing import Any
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import named
-from fluffle.worker.aliases import Tensor
 from fluffle.worker.training.algorithms.base import After, Algorithm, Batch, Context, Given, Turn
 from fluffle.worker.training.algorithms.representations import Representations, representations_of
+from fluffle.worker.type_aliases import Tensor
 
 
 class Moon(Algorithm):

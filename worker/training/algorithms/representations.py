@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.training.algorithms.base import Batch, Context
+from fluffle.worker.type_aliases import Nested, Tensor
 
 
 class Representations(Protocol):

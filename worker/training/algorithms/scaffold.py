@@ -1,6 +1,6 @@
-"""SCAFFOLD at the client. aggregator/strategies/scaffold.py is the aggregator's half. Karimireddy,
-Kale, Mohri, Reddi, Stich, Suresh: SCAFFOLD: Stochastic Controlled Averaging for Federated Learning,
-arXiv 1910.06378, Algorithm 1 and equations 3 and 4::
+"""SCAFFOLD at the client. aggregator/strategies/methods/scaffold.py is the aggregator's half.
+Karimireddy, Kale, Mohri, Reddi, Stich, Suresh: SCAFFOLD: Stochastic Controlled Averaging for
+Federated Learning, arXiv 1910.06378, Algorithm 1 and equations 3 and 4::
 
     K times:  y <- y - eta_l (g_i(y) - c_i + c)
     c_i+ <- (I) g_i(x)   or   (II) c_i - c + (x - y) / (K eta_l)
@@ -22,8 +22,8 @@ import numpy as np
 from fluffle.schemas import Tensors, group
 from fluffle.schemas.tables.training import ENGINE_NAMES
 from fluffle.schemas.tensors import Array, named
-from fluffle.worker.aliases import Gradient
 from fluffle.worker.training.algorithms.base import After, Algorithm, Context, Given, Turn, dense
+from fluffle.worker.type_aliases import Gradient
 
 
 class Scaffold(Algorithm):

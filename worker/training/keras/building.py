@@ -13,10 +13,10 @@ import numpy as np
 
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Leaf
-from fluffle.worker.data.structure import mapped
+from fluffle.worker.data.nested_arrays import mapped
 from fluffle.worker.tasks.keras.losses import named_accuracy
 from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.type_aliases import Leaf
 
 #: This lock is held while models are built or traced, because Keras's initialisers use seeds that
 #: the whole process shares.

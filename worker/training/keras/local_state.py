@@ -13,9 +13,9 @@ from typing import Any
 import keras
 
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Variable
 from fluffle.worker.keras_internals import layers_of, statistics_shape_of
 from fluffle.worker.tasks.keras.clone import batch_of
+from fluffle.worker.type_aliases import Variable
 
 
 def read_statistics(model: keras.Model) -> None:

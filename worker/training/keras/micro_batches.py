@@ -14,10 +14,10 @@ from keras import ops
 
 from fluffle.base.logs import WarnOnce
 from fluffle.schemas import UserError
-from fluffle.worker.aliases import Nested, Tensor
 from fluffle.worker.keras_internals import as_loss, mask_of
 from fluffle.worker.tasks.keras.losses import ignores_class
 from fluffle.worker.training.keras.variables import has_own
+from fluffle.worker.type_aliases import Nested, Tensor
 
 _warn = WarnOnce(logging.getLogger(__name__))
 

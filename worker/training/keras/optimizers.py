@@ -11,8 +11,8 @@ import numpy as np
 from fluffle.base.errors import printable
 from fluffle.schemas import UserError
 from fluffle.schemas.tables.training import TrainingTable
-from fluffle.worker.aliases import Variable
 from fluffle.worker.training.optimizer_names import check_parameters, optimizer_class
+from fluffle.worker.type_aliases import Variable
 
 
 def of_keras(table: TrainingTable) -> keras.Optimizer:

@@ -15,8 +15,7 @@ import numpy as np
 
 from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.tensors import spec
-from fluffle.worker.aliases import Leaf
-from fluffle.worker.data.structure import mapped
+from fluffle.worker.data.nested_arrays import mapped
 from fluffle.worker.tasks.keras.losses import compile_model
 from fluffle.worker.tasks.registry import load_task
 from fluffle.worker.tasks.task import Task, examples_of
@@ -32,6 +31,7 @@ from fluffle.worker.training.keras.variables import (
     weights_of,
 )
 from fluffle.worker.training.keras.weight_groups import travel_of
+from fluffle.worker.type_aliases import Leaf
 
 
 def keras_model(plan: Plan, weights: Tensors, state: Tensors | None = None) -> keras.Model:

@@ -12,17 +12,16 @@ import numpy as np
 
 from fluffle.schemas import Plan, Tensors
 from fluffle.schemas.tensors import misfit, model_groups, spec
-from fluffle.worker.aliases import Nested
-from fluffle.worker.data.structure import mapped
-from fluffle.worker.metrics.scores import Scores
-from fluffle.worker.tasks.by_client import Indices
+from fluffle.worker.data.nested_arrays import mapped
+from fluffle.worker.metrics.binary_scores import Scores
 from fluffle.worker.tasks.keras.losses import metrics_over_all
+from fluffle.worker.tasks.per_client_metrics import Indices
 from fluffle.worker.tasks.task import examples_of
 from fluffle.worker.training.algorithms.base import OfBatch
 from fluffle.worker.training.keras.building import new_model, seeded
+from fluffle.worker.training.keras.dataset_metrics import Predicted, measure_over_all
 from fluffle.worker.training.keras.local_state import fixed_batch, read_statistics
 from fluffle.worker.training.keras.micro_batches import check_losses
-from fluffle.worker.training.keras.over_all import Predicted, measure_over_all
 from fluffle.worker.training.keras.variables import (
     check_model,
     generators_of,
@@ -32,7 +31,8 @@ from fluffle.worker.training.keras.variables import (
 )
 from fluffle.worker.training.keras.weight_groups import check_travels, named_paths, travel_of
 from fluffle.worker.training.model_trainer import ModelTrainer, batches_of
-from fluffle.worker.training.pulse import Steps, counting
+from fluffle.worker.training.progress import Steps, counting
+from fluffle.worker.type_aliases import Nested
 
 
 class KerasTrainer(ModelTrainer):

@@ -16,8 +16,8 @@ import numpy as np
 
 from fluffle.schemas import Tensors, UserError
 from fluffle.schemas.tensors import DTYPES, named
-from fluffle.worker.aliases import Variable
 from fluffle.worker.keras_internals import layers_of
+from fluffle.worker.type_aliases import Variable
 
 
 def parameters_of(model: keras.Model) -> list[Variable]:

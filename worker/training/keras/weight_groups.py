@@ -12,11 +12,11 @@ import keras
 
 from fluffle.schemas.tables.training import WeightsTable
 from fluffle.schemas.tensors import spec
-from fluffle.worker.aliases import Variable
 from fluffle.worker.keras_internals import layers_of
 from fluffle.worker.training.keras.variables import payload, weights_of
 from fluffle.worker.training.message_size import check_fits
-from fluffle.worker.training.travel import Group, Travel, grouped
+from fluffle.worker.training.weight_selection import Group, Travel, grouped
+from fluffle.worker.type_aliases import Variable
 
 
 def travel_of(table: WeightsTable | None, model: keras.Model) -> Travel | None:

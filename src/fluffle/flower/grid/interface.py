@@ -11,13 +11,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fluffle.flower.grid.post import Post, Turn
+from fluffle.flower.grid.message_scheduler import Post, Turn
 from fluffle.flower.grid.rounds import Rounds
-from fluffle.flower.grid.together import wait_with_others
+from fluffle.flower.grid.thread_pool import wait_with_others
 from fluffle.flower.internals import is_watching_nodes, set_message_id
 from fluffle.flower.nodes import client_of, node_of
 from fluffle.flower.releases import Error, ErrorCode, Grid, Message, Run
-from fluffle.flower.wire import message_of
+from fluffle.flower.serialisation import message_of
 from fluffle.schemas import Experiment, UserError
 
 _log = logging.getLogger(__name__)

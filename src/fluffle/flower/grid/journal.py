@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from fluffle.aggregator.ledger.disk import writing
-from fluffle.base.durable import sync
-from fluffle.flower.grid.couriers import Answer
+from fluffle.base.durable_files import sync
+from fluffle.flower.grid.transports import Answer
 from fluffle.schemas import Tensors
 from fluffle.schemas.codec import pack, unpack
 

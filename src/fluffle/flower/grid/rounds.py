@@ -15,15 +15,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fluffle.aggregator.coordinator.effects import MakeVersion, UpdateRecord
-from fluffle.aggregator.ledger.facts.sums import Traffic
+from fluffle.aggregator.ledger.facts.totals import Traffic
 from fluffle.base.errors import printable
-from fluffle.flower.grid.post import OBSERVING, Post, Turn
+from fluffle.flower.grid.message_scheduler import OBSERVING, Post, Turn
 from fluffle.flower.grid.run_folder import RunFolder
 from fluffle.flower.metrics import flat, of_evaluation
-from fluffle.monitor.display import readable
+from fluffle.monitor.terminal_display import readable
 from fluffle.schemas import Assignment, ClientFailed, Evaluation, RunStamp, Tensors, tensors_sha256
 from fluffle.schemas.messages import assignment_id
-from fluffle.worker.services.answers import defined, numbers
+from fluffle.worker.services.turn_answers import defined, numbers
 
 _log = logging.getLogger(__name__)
 

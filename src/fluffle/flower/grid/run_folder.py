@@ -10,10 +10,10 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import cached_property
 
-from fluffle.aggregator.ledger.damage import blamed
+from fluffle.aggregator.ledger.corruption_checks import blamed
 from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.experiment_record import write_record
 from fluffle.aggregator.ledger.provenance import is_led_by_app, stages_of, write_provenance
-from fluffle.aggregator.ledger.record import write_record
 from fluffle.aggregator.ledger.summary import SUMMARY
 from fluffle.aggregator.ledger.view import facts, opened, recorded
 from fluffle.aggregator.ledger.writer import Ledger
@@ -23,7 +23,7 @@ from fluffle.flower.grid.journal import JOURNAL, Journal
 from fluffle.results.run_folders import locked
 from fluffle.schemas import RunStamp, UserError
 from fluffle.schemas.messages import order
-from fluffle.simulation.recorded import start_over
+from fluffle.simulation.restart import start_over
 from fluffle.worker.engines import onednn
 
 _log = logging.getLogger(__name__)

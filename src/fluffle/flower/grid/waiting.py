@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from fluffle.flower.grid.interface import FluffleGrid
-from fluffle.flower.grid.together import CONCURRENT
+from fluffle.flower.grid.thread_pool import CONCURRENT
 from fluffle.flower.grid.virtual_time import VirtualTime
 from fluffle.flower.internals import replace_member
 from fluffle.flower.releases import Server, SimpleClientManager, strategy_utils

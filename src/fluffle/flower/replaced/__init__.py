@@ -1,5 +1,5 @@
 """Replaces a ServerApp's aggregation with one of Fluffle's strategies, such as ``fedbuff``.
 
-The ServerApp runs until it starts its strategy (``serving``). This call becomes an experiment
-(``running``), for which the app's strategy still configures and evaluates (``started``).
+The ServerApp runs until it starts its strategy (``server_app``). This call becomes an experiment
+(``running``), for which the app's strategy still configures and evaluates (``captured_strategy``).
 """

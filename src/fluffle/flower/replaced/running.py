@@ -20,15 +20,15 @@ from fluffle.flower.generators import repeatable_noise
 from fluffle.flower.metrics import by_place, nested
 from fluffle.flower.privacy import check_client, check_strategy
 from fluffle.flower.releases import MetricRecord, RecordDict, Result
+from fluffle.flower.replaced.captured_strategy import Records, Started
 from fluffle.flower.replaced.messages import config_as_extras, record_of
-from fluffle.flower.replaced.serving import serve
-from fluffle.flower.replaced.started import Records, Started
+from fluffle.flower.replaced.server_app import serve
 from fluffle.flower.replaced.strategies import announce, tables
-from fluffle.flower.request import Request
-from fluffle.flower.sent import NAME, Sent
-from fluffle.monitor.display import Display
-from fluffle.results.run import Run
+from fluffle.flower.run_options import Request
+from fluffle.flower.task_parameters import NAME, Sent
+from fluffle.monitor.terminal_display import Display
 from fluffle.results.run_folders import run_folder
+from fluffle.run_object import Run
 from fluffle.runner.launch import launch
 from fluffle.schemas import Experiment, Tensors, UserError
 from fluffle.schemas.tensors import dtype_name

@@ -12,7 +12,7 @@ from itertools import takewhile
 from typing import Any
 
 from fluffle.flower.apps import table_at
-from fluffle.flower.replaced.started import Started
+from fluffle.flower.replaced.captured_strategy import Started
 from fluffle.schemas import UserError
 
 _log = logging.getLogger(__name__)

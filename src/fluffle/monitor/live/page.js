@@ -33,7 +33,7 @@ function span(seconds) {
   return hours < 48 ? `${hours} h` : `${Math.round(seconds / 86400)} d`;
 }
 
-// Metrics have the same format as in the terminal: see metric_text in schemas/criterion.py.
+// Metrics have the same format as in the terminal: see metric_text in schemas/metrics/criterion.py.
 const isShare = name => /^(validation_|personal_|global_)*accuracy$/.test(name);
 function metric(name, value) {
   if (value === null || value === undefined) return '–';

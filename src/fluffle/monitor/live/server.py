@@ -17,7 +17,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from fluffle.base.local_server import ADDRESS, LocalServer
-from fluffle.monitor.live.runs import Runs
+from fluffle.monitor.live.run_discovery import Runs
 
 #: In seconds: the time between two looks at the runs, and between two events if nothing changes.
 _EVERY_S = 1.0

@@ -18,7 +18,7 @@ from fluffle.monitor.tracking.tracker import About, Point, Tracker, without_cred
 from fluffle.plugins.registry import TRACKER
 from fluffle.schemas import Experiment
 from fluffle.schemas.codec import one_line
-from fluffle.schemas.spread import CLIENT
+from fluffle.schemas.metrics.client_spread import CLIENT
 
 EVERY_S = 3.0
 #: During the run, only evaluations of this many newest versions are read. Late evaluations of older

@@ -17,7 +17,7 @@ from mlflow import MlflowClient
 from mlflow.entities import Metric, Param
 from mlflow.exceptions import MlflowException
 
-from fluffle.base.names import distinct_names
+from fluffle.base.safe_names import distinct_names
 from fluffle.monitor.tracking.tracker import About, Point, scalars, without_credentials
 from fluffle.schemas import UserError
 

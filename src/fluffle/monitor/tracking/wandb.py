@@ -19,7 +19,7 @@ os.environ["WANDB_ERROR_REPORTING"] = "false"  # by default, errors and usage da
 
 import wandb
 
-from fluffle.base.durable import replace_file
+from fluffle.base.durable_files import replace_file
 from fluffle.monitor.tracking.tracker import About, Point, scalars
 
 #: The horizontal axis of all curves.

@@ -1,0 +1,49 @@
+"""Sends a run's best version to its sites.
+
+The best version is known only after the last one was measured. So the leader then publishes the
+last version once more, with the best one beside it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.strategies.base import model_of
+from fluffle.broker import Envelope
+from fluffle.schemas import GlobalModel, Tensors, UserError
+from fluffle.schemas.codec import MAX_TENSORS
+from fluffle.schemas.tensors import model_groups
+from fluffle.schemas.wire.headers import BEST_FOLLOWS, BEST_TENSORS, BEST_VERSION
+
+_log = logging.getLogger(__name__)
+
+
+def publish_best(ledger: LedgerReader, last: Envelope, publish: Callable[[Envelope], None]) -> None:
+    """last: the newest message with the last version."""
+    model = last.content
+    if not isinstance(model, GlobalModel):
+        return
+    if (best := ledger.best()) is None:
+        if BEST_FOLLOWS in last.headers:  # the sites wait
+            again = model.model_copy(update={"attempt": model.attempt + 1})
+            headers = {name: one for name, one in last.headers.items() if name != BEST_FOLLOWS}
+            publish(Envelope.of(again, {**headers, **again.headers()}))
+        return
+    version, file = best
+
+    def publish_with(weights: Tensors) -> None:
+        tensors = model.tensors | {BEST_TENSORS + name: array for name, array in weights.items()}
+        if len(tensors) > MAX_TENSORS:
+            raise UserError(f"both versions have more than {MAX_TENSORS:,} tensors")
+        again = model.model_copy(update={"attempt": model.attempt + 1, "tensors": tensors})
+        publish(Envelope.of(again, {**last.headers, **again.headers(), BEST_VERSION: version}))
+
+    if version != model.version:
+        try:
+            publish_with(model_groups(model_of(ledger.store.read(file))))
+            return
+        except (UserError, OSError) as error:
+            _log.warning(f"the sites get only the last version, and not the best: {error}")
+    publish_with({})

@@ -1,0 +1,1 @@
+"""The parts to which the coordinator passes its events. They share one ``RunState``."""

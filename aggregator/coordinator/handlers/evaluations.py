@@ -1,0 +1,114 @@
+"""Handles the evaluations of an evaluator and of sites, and says whether they end the run."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+from fluffle.aggregator.coordinator.admission import (
+    EVALUATION_CHECKS,
+    UpdateAdmission,
+    first_reason,
+)
+from fluffle.aggregator.coordinator.early_stopping import Stopping
+from fluffle.aggregator.coordinator.effects import (
+    Checkpoint,
+    Effect,
+    RecordEvaluation,
+    RecordSiteResult,
+    Reject,
+)
+from fluffle.aggregator.coordinator.run_state import RunState
+from fluffle.aggregator.coordinator.site_metric_means import SiteMeans
+from fluffle.aggregator.strategies.base import listener_of
+from fluffle.schemas import Evaluation
+from fluffle.schemas.metrics.site_metrics import EVALUATOR, is_mean, site_of, yardstick_of
+
+#: A run's last status, such as "finished" or "failed", and the sentence that says why.
+StopReason = tuple[str, str]
+
+
+class EvaluationHandler:
+    """Knows the newest evaluation, and those that the strategy has not received yet."""
+
+    def __init__(self, run: RunState, admission: UpdateAdmission, checkpoint: Checkpoint) -> None:
+        self._run = run
+        self._admission = admission
+        experiment = run.experiment
+        self.newest: Evaluation | None = None
+        self.stopping = Stopping(
+            experiment.experiment, checkpoint.evaluations, checkpoint.yardstick
+        )
+        self.site_means = SiteMeans(experiment.residents, checkpoint)
+        self._strategy_listens = listener_of(run.strategy) is not None
+        self._newest_for_strategy = checkpoint.heard
+        self._for_strategy = list(checkpoint.unheard)
+
+    def handle(self, evaluation: Evaluation) -> Generator[Effect, None, StopReason | None]:
+        """Record or reject an evaluation. Returns a reason if the run should end."""
+        run = self._run
+        reason = first_reason(EVALUATION_CHECKS, evaluation, run.stamp, run.version)
+        site = site_of(evaluation.worker)
+        if reason is None and site is not None and site not in run.experiment.residents:
+            reason = "not_allowed"
+        if reason is not None:
+            yield Reject(evaluation.message_id, reason)
+            return None
+        if site is not None:
+            yield RecordSiteResult(site, evaluation)
+            self.site_means.add(site, evaluation)
+        deciding = evaluation if site is None else self._next_mean()
+        if deciding is None:
+            return None
+        yield self._record(deciding)
+        return self._stop_reason(deciding)
+
+    def take_for_strategy(self) -> list[tuple[int, dict[str, float]]]:
+        """Returns the metrics that the strategy has not received yet, by version, and only once."""
+        taken, self._for_strategy = self._for_strategy, []
+        return taken
+
+    def has_final_results(self) -> bool:
+        """Returns whether the last version has its final evaluation, on test examples, and the
+        metrics of all sites that share theirs.
+
+        If the version has diverged, any evaluation is enough.
+        """
+        if not self.site_means.have_measured(self._run.version):
+            return False
+        if not self._run.experiment.evaluation.every_updates:
+            return True
+        last = self.newest
+        if last is None or last.version != self._run.version or is_mean(last.worker):
+            return False
+        return last.has_test or last.diverged is not None
+
+    def _next_mean(self) -> Evaluation | None:
+        """Returns the sites' new mean, if there is one and no evaluator measures the run."""
+        run = self._run
+        if run.experiment.evaluation.every_updates and self.stopping.yardstick == EVALUATOR:
+            return None
+        is_last = run.phase != "running"
+        trained = self._admission.residents
+        absent = run.turns.roster.among_any("unable", "left", "silent")
+        return self.site_means.next_mean(run.stamp, run.version, trained, is_last, absent)
+
+    def _record(self, evaluation: Evaluation) -> RecordEvaluation:
+        version = evaluation.version
+        yardstick = yardstick_of(evaluation.worker)
+        known = self.newest if yardstick == self.stopping.yardstick else None
+        if known is None or (known.version, known.has_test) <= (version, evaluation.has_test):
+            self.newest = evaluation
+        self.stopping.measure_with(yardstick)
+        is_new = version > self._newest_for_strategy and bool(evaluation.metrics)
+        is_for_strategy = self._strategy_listens and is_new
+        if is_for_strategy:
+            self._newest_for_strategy = version
+            self._for_strategy.append((version, evaluation.metrics))
+        return RecordEvaluation(evaluation, is_for_strategy)
+
+    def _stop_reason(self, evaluation: Evaluation) -> StopReason | None:
+        trouble = self.stopping.trouble(evaluation)
+        reached = self.stopping.reason(evaluation.version, evaluation.metrics)
+        if trouble is not None:
+            return "failed", trouble
+        return None if reached is None else ("finished", reached)

@@ -1,0 +1,122 @@
+"""Continues a run without a client whose training has failed, or a site that refuses to train."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from fluffle.aggregator.coordinator.admission import FAILURE_CHECKS, UpdateAdmission, first_reason
+from fluffle.aggregator.coordinator.effects import (
+    Effect,
+    RecordDeparture,
+    RecordDropouts,
+    RecordFailure,
+    Reject,
+)
+from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.handlers.initial_version import InitialVersion
+from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
+from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
+from fluffle.aggregator.coordinator.liveness import Attendance
+from fluffle.aggregator.coordinator.roster import WITH_TURN, is_site
+from fluffle.aggregator.coordinator.run_state import RunState
+from fluffle.aggregator.coordinator.site_metric_means import SiteMeans
+from fluffle.schemas import Assignment, ClientFailed, ClientUpdate
+from fluffle.schemas.study.proposals import Refusal
+
+
+class FailureHandler:
+    """Handles reported failures, unusable updates, dropouts and refusals."""
+
+    def __init__(
+        self,
+        run: RunState,
+        admission: UpdateAdmission,
+        attendance: Attendance,
+        failures: Failures,
+        site_means: SiteMeans,
+        publisher: ModelPublisher,
+        initial: InitialVersion,
+        end: RunEnd,
+    ) -> None:
+        self._run = run
+        self._admission = admission
+        self._attendance = attendance
+        self._failures = failures
+        self._site_means = site_means
+        self._publisher = publisher
+        self._initial = initial
+        self._end = end
+
+    def handle(self, failure: ClientFailed, now: float) -> Iterator[Effect]:
+        """Record or reject a client's report that its training has failed."""
+        # Client 0 has the turn that makes version 0, even in a run without pooled clients.
+        rules = replace(self._admission.rules, clients=max(1, self._admission.rules.clients))
+        reason = first_reason(FAILURE_CHECKS, failure, rules)
+        if reason is not None:
+            yield Reject(failure.update_id, reason)
+            return
+        if is_site(failure.client):
+            yield from self.handle_refusal(failure.client, failure.reason)
+        else:
+            self._run.timers.await_trainings(now)
+        self._attendance.pauses.forget(failure.client)
+        yield RecordFailure(failure, self._is_asked(failure))
+        if is_site(failure.client) and failure.base_version == self._run.version:
+            self._publisher.attempts.has_site_failed = True
+        yield from self.leave_out(failure, failure.reason, now)
+
+    def handle_refusal(self, site: str, reason: str) -> Iterator[Effect]:
+        """Handle a site's reason for not training. A site that has withdrawn is forgotten."""
+        run = self._run
+        refusal = Refusal.of(reason)
+        if refusal.is_decision:
+            run.turns.roster.move(site, "decline")
+            self._site_means.forget(site, run.version)  # or the first means would wait for it
+        if refusal is Refusal.NOTHING_LEFT:
+            run.turns.roster.move(site, "decline")
+        if refusal is Refusal.STUDY_WITHDRAWN and site in self._admission.residents:
+            run.buffer.forget(site)
+            yield RecordDeparture(site)
+
+    def leave_out(
+        self, answer: ClientFailed | ClientUpdate, why: str, now: float
+    ) -> Iterator[Effect]:
+        """Continue without the client whose answer cannot be used."""
+        if is_site(answer.client):
+            yield from self._leave_out_site(answer, now)
+        elif self._run.phase == "initialising":
+            yield from self._initial.retry(answer, why, now)
+        elif self._run.turns.fail(answer.update_id):
+            self._failures.add(answer, why, self._run.turns.next)
+
+    def drop_overdue(self, now: float) -> Iterator[Effect]:
+        """End the overdue turns, and record them as dropouts."""
+        self._attendance.find_stuck(now)
+        dropped: list[Assignment] = self._run.turns.overdue(now)
+        if not dropped:
+            return
+        yield RecordDropouts(dropped)
+        if self._run.phase == "initialising":
+            yield from self._initial.request(now)
+
+    def _leave_out_site(self, answer: ClientFailed | ClientUpdate, now: float) -> Iterator[Effect]:
+        """Do not wait for this site. One site's failure never ends a run, because people can
+        repair the site.
+        """
+        run = self._run
+        site = answer.client
+        if run.phase == "running" and (why := self._admission.stalemate()):
+            yield from self._end.finish("failed", why, now)
+        elif isinstance(answer, ClientFailed) and site not in self._admission.residents:
+            run.turns.roster.move(site, "give up")  # its service usually ends after such a failure
+        elif answer.base_version == run.version:
+            run.turns.roster.move(site, "fail")
+        elif run.turns.roster[site].state in WITH_TURN:  # it now begins the newest version
+            self._attendance.is_back(site, run.version, now)
+
+    def _is_asked(self, failure: ClientFailed) -> bool:
+        if not is_site(failure.client):
+            return failure.update_id in self._run.turns.open
+        newest = (failure.base_version, failure.turn - 1)
+        return newest == (self._run.version, self._publisher.attempts.number)

@@ -1,0 +1,89 @@
+"""Gets the weights of version 0, and begins the run with them.
+
+The coordinator issues a turn that asks a worker for version 0. If the run has only sites, there is
+no such turn: the coordinator publishes a model without tensors, and the evaluator answers with the
+weights. If no answer arrives in time, the coordinator publishes the empty model again as the next
+attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from fluffle.aggregator.coordinator.admission import INITIAL_CHECKS, UpdateAdmission, first_reason
+from fluffle.aggregator.coordinator.effects import (
+    Assign,
+    Effect,
+    Hold,
+    MakeVersion,
+    Reject,
+    UpdateRecord,
+)
+from fluffle.aggregator.coordinator.failed_trainings import MIN_TRIES, Failures
+from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
+from fluffle.aggregator.coordinator.handlers.run_end import RunEnd
+from fluffle.aggregator.coordinator.rejection_groups import OF_THE_MODEL, REASONS
+from fluffle.aggregator.coordinator.run_state import RunState
+from fluffle.schemas import ClientFailed, ClientUpdate, Tensors
+
+
+class InitialVersion:
+    """Takes a run through the phase "initialising"."""
+
+    def __init__(
+        self,
+        run: RunState,
+        admission: UpdateAdmission,
+        publisher: ModelPublisher,
+        failures: Failures,
+        end: RunEnd,
+    ) -> None:
+        self._run = run
+        self._admission = admission
+        self._publisher = publisher
+        self._failures = failures
+        self._end = end
+
+    def request(self, now: float) -> Iterator[Effect]:
+        """Ask a worker or the evaluator for the weights."""
+        run = self._run
+        turn = run.turns.initialise(run.plan, now)
+        if run.experiment.task.clients:
+            yield Assign([turn], run.turns.patience.seconds)
+        else:
+            yield self._publisher.request_weights()
+
+    def handle(self, update: ClientUpdate, now: float) -> Iterator[Effect]:
+        """Make version 0 from an answer to the request, or reject the answer."""
+        reason = first_reason(INITIAL_CHECKS, update, self._admission.rules)
+        if reason is not None:
+            yield Reject(update.update_id, reason)
+            if reason in OF_THE_MODEL:
+                why = f"the weights of version 0 cannot be used ({reason}: {REASONS[reason]})"
+                yield from self.retry(update, why, now)
+            return
+        yield Hold(update.update_id)
+        self._run.turns.close(update.update_id)
+        self._failures.succeeded(update.worker)
+        weights = {name: array.copy() for name, array in update.tensors.items()}
+        yield from self.make(weights, [UpdateRecord.of(update, 0)], now)
+
+    def retry(self, answer: ClientFailed | ClientUpdate, why: str, now: float) -> Iterator[Effect]:
+        """Ask again after an answer without usable weights, unless too many have failed."""
+        turns = self._run.turns
+        if not turns.fail(answer.update_id):
+            return
+        self._failures.add(answer, why, turns.next)
+        if self._failures.in_a_row >= MIN_TRIES:
+            yield from self._end.give_up(now)
+        else:
+            yield from self.request(now)
+
+    def make(self, weights: Tensors, records: list[UpdateRecord], now: float) -> Iterator[Effect]:
+        """Store and publish these weights as version 0."""
+        run = self._run
+        run.buffer.start(weights)
+        run.phase = "running"
+        yield MakeVersion(0, run.buffer.state, "initial", records, run.turns.resume_from)
+        yield self._publisher.publish()
+        run.timers.restart_deadline(now)

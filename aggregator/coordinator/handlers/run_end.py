@@ -1,0 +1,84 @@
+"""Ends a run: publishes the last version, waits for its evaluation, and gives the status."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from fluffle.aggregator.coordinator.effects import Effect, Finish
+from fluffle.aggregator.coordinator.failed_trainings import Failures
+from fluffle.aggregator.coordinator.handlers.evaluations import EvaluationHandler, StopReason
+from fluffle.aggregator.coordinator.handlers.publishing import ModelPublisher
+from fluffle.aggregator.coordinator.run_state import RunState
+
+
+class RunEnd:
+    """Takes a run through the phases "finishing" and "done". is_shortened: as in ``RunContext``."""
+
+    def __init__(
+        self,
+        run: RunState,
+        publisher: ModelPublisher,
+        evaluations: EvaluationHandler,
+        failures: Failures,
+        is_shortened: bool,
+    ) -> None:
+        self._run = run
+        self._publisher = publisher
+        self._evaluations = evaluations
+        self._failures = failures
+        self._is_shortened = is_shortened
+        self._reason: StopReason = ("", "")
+
+    def finish(self, status: str, detail: str, now: float) -> Iterator[Effect]:
+        """End all turns. If the run has a model, wait for its final results."""
+        run = self._run
+        self._reason = (status, detail)
+        has_model = run.phase == "running"
+        run.phase = "finishing"
+        run.turns.stop()
+        if has_model:
+            yield self._publisher.publish_final()
+        if has_model and not self._evaluations.has_final_results():
+            run.timers.wait_for_evaluation(now)
+        else:
+            yield from self._complete()
+
+    def finish_at_limit(self, limit: str, now: float) -> Iterator[Effect]:
+        """End the run at a limit of versions or time. Without an update, it has learned nothing."""
+        run = self._run
+        # With secret sampling, the number of updates must not show in the status.
+        if run.updates or run.experiment.samples_secretly:
+            yield from self.finish("finished", limit, now)
+            return
+        why = f"{limit}, but no update has counted"
+        if run.buffer.size:
+            why += f"; {run.buffer.size} updates waited for the first version"
+        yield from self.finish("aborted" if self._is_shortened else "failed", why, now)
+
+    def give_up(self, now: float) -> Iterator[Effect]:
+        """End the run because too many trainings have failed."""
+        why = self._failures.explain(self._run.experiment, self._run.buffer.size)
+        yield from self.finish("failed", why, now)
+
+    def after_evaluation(self, reason: StopReason | None, now: float) -> Iterator[Effect]:
+        """End the run for an evaluation's reason, or end the wait for the final results."""
+        if reason is not None:
+            status, _ = reason
+            # A run that is finishing can still fail. The first failure stays.
+            if status == "failed" and self._reason[0] != "failed":
+                self._reason = reason
+            if self._run.phase == "running":
+                yield from self.finish(*(self._reason if status == "failed" else reason), now)
+        if self._run.phase == "finishing" and self._evaluations.has_final_results():
+            yield from self._complete()
+
+    def repeat_or_complete(self, now: float) -> Iterator[Effect]:
+        """Publish the last version again, unless the wait for its results is over."""
+        if self._run.timers.waits_on(now):
+            yield self._publisher.publish_final()
+        else:
+            yield from self._complete()
+
+    def _complete(self) -> Iterator[Effect]:
+        self._run.phase = "done"
+        yield Finish(*self._reason, self._run.buffer.abandon(), self._run.turns.unfinished)

@@ -1,0 +1,145 @@
+"""Turns what clients send, and what they fail to send, into events of the ``Roster``.
+
+Sites have no turns. A site is *asked* whenever it owes an answer to the newest version. If it then
+gives no sign for the time of a deadline, it is silent, and later versions do not wait for it. Any
+report, update or new start brings it back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from math import inf
+
+from fluffle.aggregator.coordinator.hang_detection import LONGEST_S, Pauses
+from fluffle.aggregator.coordinator.roster import WITH_TURN, Roster, State, is_site
+from fluffle.schemas import Experiment
+from fluffle.schemas.wire.run_status import SITE_REPORTED_S
+from fluffle.schemas.wire.stall_header import Stillness
+
+#: A worker reports a long training every minute. The training is taken to go on for this time.
+WORKER_REPORTED_S = 90.0
+#: People start sites one after the other. So that the first one does not finish the run alone, a
+#: site that has never been heard is asked for so long after version 1.
+STARTING_S = 600.0
+
+
+class Attendance:
+    """Keeps the states of sites, and of pooled clients that report their work."""
+
+    def __init__(
+        self, experiment: Experiment, roster: Roster, pauses: Pauses, unable: Container[str]
+    ) -> None:
+        """unable: the sites that have only failed before this start."""
+        self._unable_at_start = unable
+        self.pauses = pauses
+        self._experiment = experiment
+        self._roster = roster
+        self._starting_until = inf
+
+    def start(self, version: int, answered: Container[str], now: float, elapsed_s: float) -> None:
+        """Expect all sites. answered: those that owe no answer to this version."""
+        experiment = self._experiment
+        for site in experiment.residents:
+            if version or site in answered:
+                self.is_back(site, version, now, has_answered=site in answered)
+            elif experiment.has_site_rounds and experiment.awaits_trainings:
+                client = self._roster.move(site, "invite")
+                client.until = client.limit = now - elapsed_s + LONGEST_S
+            else:
+                self._roster.move(site, "list")
+            if site in self._unable_at_start:
+                self._roster.move(site, "give up")
+
+    def start_version(self, now: float) -> None:
+        """Ask the sites that are there for the new version, and give up on the overdue ones."""
+        self._starting_until = min(self._starting_until, now + STARTING_S)
+        for site in self._experiment.residents:
+            client = self._roster[site]
+            if client.state in ("paused", "failed"):
+                self.is_back(site, client.began, now)
+            elif client.state in ("new", "undecided") and now < self._starting_until:
+                client = self._roster.move(site, "list")
+                client.until = client.limit = -inf
+            elif client.until <= now:
+                self._roster.move(site, "stand still" if self._is_stuck(site) else "time out")
+
+    def is_back(self, site: str, version: int, now: float, has_answered: bool = False) -> None:
+        """Note that a site is there, and trains next. has_answered: only for the next version."""
+        self._roster.move(site, "finish")
+        client = self._roster.move(site, "pause" if has_answered else "ask")
+        client.until = client.limit = now + self._experiment.deadline_s
+        client.began = version
+
+    def leaves(self, site: str, version: int) -> None:
+        """Note that a site stops."""
+        self._roster.move(site, "leave").began = version
+
+    def answers(self, site: str, base: int, version: int, now: float, has_answered: bool) -> None:
+        """Note a site's update from this base version. It may arrive after the site has left."""
+        client = self._roster[site]
+        if client.state != "left" or base > client.began:
+            self.is_back(site, version, now, has_answered)
+
+    def joins(self, site: str, version: int, now: float, has_answered: bool) -> None:
+        """Note that a site has accepted the run, or has started again."""
+        self.pauses.started(site)
+        self.is_back(site, version, now, has_answered)
+        if self.pauses.keeps_restarting(site):
+            self._roster.move(site, "stand still")
+
+    def reports(self, name: str, version: int, now: float, stillness: Stillness | None) -> None:
+        """Note that a client says that it is at work."""
+        if self._roster[name].state == "hung":
+            self._roster[name].until = now + WORKER_REPORTED_S
+        if not self._may_work(name):
+            return
+        if not is_site(name) and self._roster[name].state == "asked":
+            self.pauses.begins_turn(name)
+        holds_s = SITE_REPORTED_S if is_site(name) else WORKER_REPORTED_S
+        limit = self.pauses.limit_after(name, now, stillness, holds_s)
+        if limit <= now:
+            self._roster.move(name, "stand still").until = now + holds_s
+        else:
+            self.works(name, version, min(now + holds_s, limit), limit)
+
+    def works(self, name: str, version: int, until: float, limit: float) -> None:
+        """Note that a client is at work. The times are those of ``Client``."""
+        if not self._may_work(name):
+            return
+        has_begun = self._roster[name].state in WITH_TURN
+        client = self._roster.move(name, "work")
+        client.until = until
+        client.limit = limit
+        if not has_begun:
+            client.began = version
+
+    def find_stuck(self, now: float) -> None:
+        """Note the pooled clients whose limit has passed since their last report."""
+        for name in self.pauses.reported():
+            client = self._roster[name]
+            if not is_site(name) and client.until <= now and self._is_stuck(name):
+                self._roster.move(name, "stand still").until = now + WORKER_REPORTED_S
+
+    def cannot_hear(self, now: float) -> None:
+        """Give the sites time for another report, because their silence says nothing."""
+        for site in self._experiment.residents:
+            client = self._roster[site]
+            if client.state in ("new", "asked", "working"):
+                client.until = max(client.until, now + SITE_REPORTED_S)
+                client.limit = max(client.limit, client.until)
+
+    def state_at(self, name: str, now: float) -> State:
+        """Returns a client's state, with what the next version will conclude from the time."""
+        client = self._roster[name]
+        if client.state != "working" or client.until > now:
+            return client.state
+        return "stuck" if self._is_stuck(name) else "silent"
+
+    def _is_stuck(self, name: str) -> bool:
+        client = self._roster[name]
+        has_reached_limit = client.state == "working" and client.limit <= client.until
+        return has_reached_limit and self.pauses.stands_still(name)
+
+    def _may_work(self, name: str) -> bool:
+        state = self._roster[name].state
+        return state != "paused" if is_site(name) else state in WITH_TURN

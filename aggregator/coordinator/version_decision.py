@@ -1,0 +1,188 @@
+"""Decides whether the open buffer becomes the next version now, or what it waits for.
+
+``decide`` is a pure function, and the only place with these rules. The first that applies holds:
+
+1. A buffer with its quorum closes, unless ``pacing`` names clients at work for which it waits.
+2. Without its quorum, it waits for the clients that can still answer, but never beyond a deadline
+   that the experiment sets.
+3. The first round among sites waits for those that have not decided yet.
+4. If all missing clients have failed or are absent, a buffer with enough updates closes at once.
+5. At the deadline, ``aggregation.on_deadline`` decides.
+
+The coordinator itself handles a strategy's ``due_at``, and the end of a secretly sampled cohort.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Literal, NamedTuple, Self
+
+from fluffle.aggregator.coordinator.roster import Client, Roster
+from fluffle.aggregator.coordinator.straggler_wait import Pacing
+from fluffle.aggregator.coordinator.turns import Outlook
+from fluffle.schemas import Experiment
+from fluffle.schemas.consistency.selection_and_trigger import UPDATES
+
+#: answers: clients may still answer. behind: large clients are far behind. second: the first
+#: version has only one client. undecided: sites have not joined yet. time: only the deadline is
+#: missing. too_few: the buffer has too few updates, and nobody is known to bring more. failed: the
+#: same, and only failed clients could.
+Reason = Literal["answers", "behind", "second", "undecided", "time", "too_few", "failed"]
+
+
+class Close(NamedTuple):
+    """Make the next version. ``closed_by``: as in the ledger."""
+
+    closed_by: str
+
+
+class Abort(NamedTuple):
+    """End the run, because ``on_deadline`` asks for it."""
+
+
+class Wait(NamedTuple):
+    """Keep the buffer open."""
+
+    reason: Reason
+    clients: Collection[str]
+    #: The time to decide again. If it has come already, the buffer has missed its deadline.
+    until: float
+    #: The wait ends at this time, unless a client makes progress. inf: it needs another update.
+    limit: float
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """The keys that decide, which never change during an aggregator's life."""
+
+    #: ``closed_by`` of a buffer that has its quorum.
+    when_full: str
+    on_deadline: str
+    #: Whether the experiment sets a deadline that does not wait for clients at work.
+    is_deadline_fixed: bool
+    #: Whether a buffer without its quorum stays open even if nobody can answer.
+    keeps_time: bool
+    #: The updates that a buffer needs to close at its deadline or without absent clients, and
+    #: without failed ones. inf: it never closes in this way.
+    least: float
+    least_without_failed: float
+
+    @classmethod
+    def of(cls, experiment: Experiment, strategy_decides: bool) -> Self:
+        """strategy_decides: whether only the strategy's ``due_at`` makes versions."""
+        table = experiment.aggregation
+        keeps_time = table.trigger == "deadline" or experiment.samples_secretly
+        steps = table.on_deadline == "step" and not strategy_decides
+        needs_failed = keeps_time or strategy_decides or table.on_deadline == "abort"
+        return cls(
+            when_full="quorum" if table.trigger == UPDATES else "trigger",
+            on_deadline=table.on_deadline,
+            is_deadline_fixed=not experiment.awaits_trainings,
+            keeps_time=keeps_time,
+            least=experiment.min_updates if steps else inf,
+            least_without_failed=inf if needs_failed else experiment.min_updates_without_failed,
+        )
+
+
+class Situation(NamedTuple):
+    """All that a decision depends on, besides the rules and the time."""
+
+    #: The newest version.
+    version: int
+    #: The buffer's number of updates, their clients, and whether its trigger is satisfied.
+    updates: int
+    answered: Collection[str]
+    is_full: bool
+    #: The buffer's deadline. Clients that were asked have time until then for a first sign.
+    deadline: float
+    roster: Roster
+    pool: Outlook
+    pacing: Pacing
+
+
+def decide(rules: Rules, situation: Situation, now: float) -> Close | Abort | Wait:
+    """Returns what becomes of the open buffer now."""
+    if situation.is_full:
+        return _wait_for_pace(situation, now) or Close(rules.when_full)
+    if wait := _wait_for_answers(rules, situation, now):
+        return wait
+    is_late = now >= situation.deadline
+    if is_late and rules.on_deadline == "abort":
+        return Abort()
+    if wait := _wait_for_decisions(situation, now):
+        return wait
+    failed = situation.roster.among_any("failed", "unable")
+    absent = _absent(situation)
+    is_pool_done = situation.pool in ("complete", "gone")
+    only_failed = situation.pool == "hopeless" or bool(failed and is_pool_done and not absent)
+    if only_failed and situation.updates >= rules.least_without_failed:
+        return Close("failures")
+    missing = [*absent, *failed]
+    if situation.updates < rules.least:
+        return Wait("failed" if only_failed else "too_few", missing, situation.deadline, inf)
+    if is_late:
+        return Close("deadline")
+    if not rules.keeps_time and (missing or situation.pool in ("away", "gone")):
+        return Close("absences")
+    return Wait("time", (), situation.deadline, situation.deadline)
+
+
+def _wait_for_pace(situation: Situation, now: float) -> Wait | None:
+    if not situation.pacing.is_on:
+        return None
+    at_work = situation.roster.at_work(now)
+    began = {name: one.began for name, one in at_work.items() if name not in situation.answered}
+    names = situation.pacing.awaited(situation.version, began, len(situation.answered))
+    if not names:
+        return None
+    until = min(at_work[name].until for name in names)
+    limit = max(at_work[name].limit for name in names)
+    return Wait("behind" if situation.version else "second", names, until, limit)
+
+
+def _wait_for_answers(rules: Rules, situation: Situation, now: float) -> Wait | None:
+    roster = situation.roster
+    deadline = situation.deadline
+    if situation.pool == "hopeless" or (rules.is_deadline_fixed and now >= deadline):
+        return None
+    if situation.pool == "answers" and now < deadline:
+        # Nearly every update of a large simulation ends here, so this case looks at no client.
+        return Wait("answers", roster.among_any("working", "asked"), deadline, deadline)
+    awaited = _awaited(situation, now)
+    if not awaited:
+        return None
+    until = max(deadline if one.state != "working" else -inf for one in awaited.values())
+    until = max(until, *(one.until for one in awaited.values()))
+    limit = max(until, *(one.limit for one in awaited.values()))
+    latest = deadline if rules.is_deadline_fixed else inf
+    return Wait("answers", list(awaited), min(until, latest), min(limit, latest))
+
+
+def _awaited(situation: Situation, now: float) -> Mapping[str, Client]:
+    """Returns the clients that can still answer. An open turn that cannot help is not awaited."""
+    roster = situation.roster
+    before_deadline = now < situation.deadline
+    return {
+        name: one
+        for name, one in roster.among_any("working", "asked", "new").items()
+        if one.until > now or (before_deadline and one.state != "working")
+        if one.turn is None or situation.pool == "answers"
+    }
+
+
+def _wait_for_decisions(situation: Situation, now: float) -> Wait | None:
+    undecided = situation.roster.among("undecided")
+    limit = max((one.until for one in undecided.values()), default=-inf)
+    if limit <= now:
+        return None
+    return Wait("undecided", list(undecided), min(limit, situation.deadline), limit)
+
+
+def _absent(situation: Situation) -> list[str]:
+    """Returns the clients whose wait has ended without an update in the buffer or a failure."""
+    clients = situation.roster.among_any(
+        "new", "undecided", "asked", "working", "left", "silent", "stuck", "hung"
+    )
+    return [name for name in clients if name not in situation.answered]

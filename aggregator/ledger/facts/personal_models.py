@@ -1,0 +1,143 @@
+"""How good the clients' own models are.
+
+After its training, a client measures its own model (personal layers, Ditto) on test examples that
+resemble its data (``fluffle.worker.tasks.per_client_metrics``), and sends ``personal_accuracy`` and
+``personal_loss`` with its update. At a version, each client counts with its newest counted update.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, MEASURES, PERSONAL, spread
+
+Metrics = dict[str, float]
+
+
+@dataclass(frozen=True)
+class OwnModels:
+    """What the clients have told of their own models, up to one version."""
+
+    version: int = -1
+    #: For each measure, the newest value of each client.
+    newest: Mapping[str, Metrics] = field(default_factory=dict)
+    #: The spread of these values over clients. It is empty if nothing is measured.
+    summary: Metrics = field(default_factory=dict)
+
+
+#: What is known before the first version.
+UNTOLD = OwnModels()
+
+
+def own_models_at(ledger: LedgerReader, version: int, known: OwnModels = UNTOLD) -> OwnModels:
+    """Returns the clients' own models at a version.
+
+    known: an earlier result. Unless it is of a later version, only newer updates are read.
+    """
+    return _continued(ledger, version, known) if _are_measured(ledger) else UNTOLD
+
+
+def personal(ledger: LedgerReader, known: OwnModels = UNTOLD) -> Metrics | None:
+    """Summarises how good the clients' own models are now: the worst client, the worst tenth, mean
+    and standard deviation, and the number of ``clients``.
+
+    Returns None if the run has not measured such models. Clients without a counted update are left
+    out. known: as in ``own_models_at``.
+    """
+    return own_models_at(ledger, ledger.latest_version(), known).summary or None
+
+
+def with_own_models(
+    ledger: LedgerReader, evaluations: Mapping[int, Metrics], known: OwnModels = UNTOLD
+) -> dict[int, Metrics]:
+    """Returns these evaluations of versions with the metrics of the clients' own models, whose
+    names begin with ``personal_``. known: as in ``own_models_at``.
+
+    If the global model is untrained, the own models are the result: they give ``accuracy``,
+    ``loss`` and ``client_…``, and the global model's metrics get the prefix ``global_``.
+    """
+    if not _are_measured(ledger):
+        return dict(evaluations)
+    summaries = {}
+    for version in sorted(evaluations):
+        known = _continued(ledger, version, known)
+        summaries[version] = known.summary
+    if not any(summaries.values()):
+        return dict(evaluations)
+    merge = _in_place_of if has_untrained_model(ledger) else _beside
+    return {version: merge(metrics, summaries[version]) for version, metrics in evaluations.items()}
+
+
+def first_versions(ledger: LedgerReader) -> list[int]:
+    """Returns the version with the first counted update of each client, the earliest first."""
+    rows = ledger.query(
+        "SELECT MIN(version) FROM updates WHERE disposition = 'counted' AND turn > 0"
+        " GROUP BY client ORDER BY 1"
+    )
+    return [version for (version,) in rows]
+
+
+def has_untrained_model(ledger: LedgerReader) -> bool:
+    """Returns whether the global model has parts that clients keep, or is still that of version 0,
+    as in a method whose turns have no weights.
+    """
+    hashes = ledger.query(
+        "SELECT weights_sha256 FROM versions WHERE version IN (0, ?)", ledger.latest_version()
+    )
+    return ledger.experiment.keeps_weights or (len(hashes) == 2 and hashes[0] == hashes[1])
+
+
+def _beside(metrics: Metrics, own: Metrics) -> Metrics:
+    # In tables, NAME_std is the deviation of NAME over seeds.
+    named = {
+        PERSONAL + name.removesuffix("_mean").replace("_std", "_spread"): value
+        for name, value in own.items()
+        if name != "clients"
+    }
+    return metrics | {name: value for name, value in named.items() if name not in metrics}
+
+
+def _in_place_of(metrics: Metrics, own: Metrics) -> Metrics:
+    means = {name: own[f"{name}_mean"] for name in MEASURES if f"{name}_mean" in own}
+    by_client = {CLIENT + name: value for name, value in own.items() if name != "clients"}
+    of_global = {GLOBAL + name: value for name, value in metrics.items()}
+    return _beside(means | by_client | of_global, own)
+
+
+def _are_measured(ledger: LedgerReader) -> bool:
+    experiment = ledger.experiment
+    return bool(experiment.keeps_models or experiment.evaluation.by_client)
+
+
+def _continued(ledger: LedgerReader, version: int, known: OwnModels) -> OwnModels:
+    if version == known.version:
+        return known
+    start = known if known.version < version else UNTOLD
+    newest = {name: dict(start.newest.get(name, {})) for name in MEASURES}
+    for client, text in ledger.query(
+        "SELECT client, metrics FROM updates WHERE disposition = 'counted' AND turn > 0"
+        " AND version > ? AND version <= ? AND instr(metrics, ?) ORDER BY version, position",
+        start.version,
+        version,
+        f'"{PERSONAL}',
+    ):
+        metrics = json.loads(text)
+        for name, by_client in newest.items():
+            if PERSONAL + name in metrics:
+                by_client[client] = metrics[PERSONAL + name]
+    return OwnModels(version, newest, _summary(newest))
+
+
+def _summary(newest: Mapping[str, Metrics]) -> Metrics:
+    summary: Metrics = {}
+    for name, by_client in newest.items():
+        if by_client:
+            values = np.fromiter(by_client.values(), float)
+            summary |= {**spread(name, values), "clients": len(values)}
+    return {name: value for name, value in summary.items() if math.isfinite(value)}

@@ -1,0 +1,129 @@
+"""Finds out whether clients have counted much less or much more than their examples."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from itertools import pairwise
+
+from fluffle.aggregator.coordinator.roster import is_site
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.strategies.effective_weights import Counted, weights_of
+from fluffle.aggregator.strategies.extras import is_built_in
+from fluffle.schemas import Experiment
+from fluffle.schemas.codec import one_line
+
+#: A client's two shares are far apart if one is this many times the other, or if they differ by
+#: this much.
+FAR_FACTOR = 3.0
+FAR_GAP = 0.2
+#: Such clients are reported if their gaps in one direction add up to this share.
+REPORTED_GAPS = 0.15
+#: With fewer updates for each client, chance decides the shares.
+ENOUGH_UPDATES = 3
+
+
+@dataclass(frozen=True)
+class Imbalance:
+    """The client whose share of the weight is farthest from its share of the examples."""
+
+    client: str
+    examples: float
+    weight: float
+    #: The cause and the remedy, as a sentence.
+    advice: str
+
+    def __str__(self) -> str:
+        return (
+            f"Client {self.client} has {_percent(self.examples)} of the examples, but about "
+            f"{_percent(self.weight)} of the weight in the model. {self.advice}"
+        )
+
+
+def _percent(share: float) -> str:
+    """Among a thousand clients, whole percents would show most shares as 0%."""
+    return f"{share:.0%}" if share >= 0.01 else f"{100 * share:.1g}%"
+
+
+def imbalance_of(ledger: LedgerReader) -> Imbalance | None:
+    """Returns the run's imbalance; None if the clients have counted about as their examples do.
+    The examples of a client without a counted update are not known.
+    """
+    experiment = ledger.experiment
+    if experiment.samples_secretly:
+        return None  # who took part is the secret
+    updates = [
+        Counted(*row)
+        for row in ledger.query(
+            "SELECT version, client, examples, staleness FROM updates"
+            " WHERE disposition = 'counted' AND version > 0 AND examples > 0 ORDER BY version"
+        )
+    ]
+    examples = _shares({update.client: update.examples for update in updates})
+    if len(examples) < 2 or len(updates) < ENOUGH_UPDATES * len(examples):
+        return None
+    remembers = bool(ledger.cache_files())
+    weights = _shares(weights_of(updates, experiment, remembers))
+    gaps = {c: weights[c] - examples[c] for c in examples if _are_far(weights[c], examples[c])}
+    totals: defaultdict[bool, float] = defaultdict(float)
+    for gap in gaps.values():
+        totals[gap > 0] += abs(gap)
+    if max(totals.values(), default=0.0) < REPORTED_GAPS:
+        return None
+    client = max(gaps, key=lambda name: (round(abs(gaps[name]), 9), -gaps[name]))
+    has_too_little = gaps[client] < 0
+    absence = _absence(ledger, client, updates) if has_too_little else ""
+    advice = absence or _advice(experiment, remembers)
+    return Imbalance(one_line(client), examples[client], weights[client], advice)
+
+
+def _shares(amounts: dict[str, float]) -> dict[str, float]:
+    total = sum(amounts.values()) or 1.0
+    return {client: amount / total for client, amount in amounts.items()}
+
+
+def _are_far(first: float, second: float) -> bool:
+    low, high = sorted((first, second))
+    return high > FAR_FACTOR * low or high - low >= FAR_GAP
+
+
+def _absence(ledger: LedgerReader, client: str, updates: list[Counted]) -> str:
+    """Returns a sentence if the client is a site that has left, or seems to have; otherwise ""."""
+    if not is_site(client):
+        return ""
+    own = [update.version for update in updates if update.client == client]
+    end = updates[-1].version
+    when = f"Its last update is in version {own[-1]} of {end}"
+    if client not in ledger.experiment.residents or client in ledger.withdrawn():
+        return f"{when}, and it has left the run."
+    longest_pause = max(later - version for version, later in pairwise([0, *own]))
+    if end - own[-1] > max(FAR_FACTOR * longest_pause, end / 2):
+        return f"{when}, so it may have left. See the site's log."
+    return ""
+
+
+def _advice(experiment: Experiment, remembers: bool) -> str:
+    table = experiment.aggregation
+    name = one_line(table.strategy)
+    if not is_built_in(experiment):
+        return f"This estimate assumes that {name} weighs each update by its examples."
+    if table.strategy == "balanced" and remembers:
+        return (
+            "A client must answer about ten times. If this one is only slow, increase "
+            "experiment.versions."
+        )
+    if table.strategy == "balanced" and experiment.participation.mode != "cohort":
+        return (
+            "The run could not remember the clients' last updates, so it used the formula of paced "
+            "(docs/strategies.md)."
+        )
+    if experiment.privacy or experiment.secure_aggregation:
+        return "With [privacy] or [secure_aggregation], a client counts by how often it answers."
+    if experiment.participation.mode == "cohort":
+        if getattr(table, "weighting", "uniform") == "uniform" and table.strategy != "balanced":
+            return "For rounds that weigh by examples, set aggregation.strategy = 'fedavg'."
+        return f"With {name}, a client's weight depends on the rounds in which it takes part."
+    return (
+        f"{name} does not make up for this. With aggregation.strategy = 'balanced', each client "
+        "counts by its examples."
+    )

@@ -1,0 +1,98 @@
+"""Stores a strategy's arrays for each client (``cache/<entry>/…``). Each entry has its own file.
+
+A version changes only a few entries, but all entries together are as large as one model for each
+client. So a version writes only the entries whose arrays the strategy has replaced. (A strategy
+never changes these arrays in place.) The version's transaction stores the names of the new files.
+
+The large deltas of balanced are only in their files (``mapped``). Those of a saved open buffer have
+a file each, too, because one file could not hold them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from fluffle.aggregator.ledger.weights_store import Store
+from fluffle.aggregator.mapped_tensors import have_read, is_large, is_mapped
+from fluffle.aggregator.strategies.base import State
+from fluffle.aggregator.strategies.methods.balanced.cache_entries import NEW
+from fluffle.aggregator.strategies.methods.balanced.strategy import remembers
+from fluffle.schemas import Tensors, UserError
+from fluffle.schemas.tensors import Array
+
+PREFIX = "cache/"
+#: How the entries of the open buffer begin in the ledger. No other entry has a slash.
+OPEN = "new/"
+
+
+class CacheFiles:
+    """Writes a strategy's arrays for each client to files, and remembers which arrays the files
+    already contain.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._written: dict[str, Tensors] = {}
+
+    def write_new(self, state: State, version: int, epoch: int) -> dict[str, str]:
+        """Write the arrays of each client whose arrays have changed. Returns the new files by
+        entry. In ``state``, the files replace the large deltas of balanced.
+
+        Raises: UserError if the disk is full.
+        """
+        files = {}
+        entries = _entries(state)
+        self._written = {entry: self._written.get(entry, {}) for entry in entries}
+        for entry in entries:
+            tensors = entries[entry]
+            before = self._written[entry]
+            if any(before.get(key) is not array for key, array in tensors.items()):
+                kind = f"cache_{entry}".replace("/", "_")
+                files[entry] = self._store.write(kind, version, epoch, tensors)
+                have_read(tensors.values())
+                if remembers(state) and is_large(tensors):
+                    entries[entry] = self._store.mapped(files[entry]) or tensors
+                    state |= entries[entry]
+                self._written[entry] = entries[entry]
+        return files
+
+    def remember(self, state: State) -> None:
+        """Mark the arrays in this state as written, because the files already contain them."""
+        self._written = _entries(state)
+
+
+def has_own_file(key: str, array: Array) -> bool:
+    """Returns whether an array of the open buffer is saved as an entry."""
+    return key.startswith(NEW) and is_mapped(array)
+
+
+def read_entries(store: Store, names: Iterable[str], version: int, on_disk: bool) -> State:
+    """Returns the clients' arrays from these files, read-only. on_disk: whether large ones stay in
+    their files.
+    """
+    state: State = {}
+    for name in names:
+        try:
+            arrays = store.read(name)
+        except UserError as error:
+            raise UserError(
+                f"{error}. The file has what the strategy remembers of one client. Restore it from "
+                f"a backup, or begin a new run from this run's model: fluffle rollback "
+                f"{store.folder.parent} --version {version} --out NEW_FOLDER"
+            ) from error
+        if on_disk and is_large(arrays):
+            arrays = store.mapped(name) or arrays
+        for key, array in arrays.items():
+            array.flags.writeable = False
+            state[key] = array
+    return state
+
+
+def _entries(state: State) -> dict[str, Tensors]:
+    entries: dict[str, Tensors] = {}
+    for key, array in state.items():
+        if key.startswith(PREFIX):
+            entries.setdefault(key.split("/")[1], {})[key] = array
+        elif has_own_file(key, array):
+            entries.setdefault(OPEN + key.split("/")[2], {})[key] = array
+    return entries

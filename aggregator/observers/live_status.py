@@ -1,0 +1,154 @@
+"""Writes short summaries of a run's state (*glimpses*) for the live page, at most one a second.
+
+Each summary replaces ``live.json`` in the run folder, and is also published on the broker for
+displays. The run does not depend on the summaries: a failed write or a missing broker does not
+delay the run.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from contextlib import suppress
+from itertools import islice
+
+from fluffle.aggregator.coordinator.coordinator import Coordinator
+from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.observers.presence import Presence
+from fluffle.aggregator.observers.stall_signals import Troubles
+from fluffle.aggregator.observers.wait_messages import Waits
+from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.triggers.base import Held
+from fluffle.broker import AggregatorPort
+from fluffle.schemas import Experiment
+from fluffle.schemas.wire.run_status import LIVE, MAX_NAMED, Depth, OpenTurn, Participant, RunStatus
+
+#: The time between two glimpses, in real seconds.
+EVERY_S = 1.0
+
+
+class StatusObserver(Observer):
+    """Writes short summaries of the run's state (*glimpses*), which status displays read."""
+
+    def __init__(
+        self, coordinator: Coordinator, presence: Presence, port: AggregatorPort, run: RunContext
+    ) -> None:
+        self._coordinator = coordinator
+        self._presence = presence
+        self._port = port
+        self._run = run
+        self._file = run.folder / LIVE
+        self._due = time.monotonic() + EVERY_S
+        #: Two observers that the leader must call, too.
+        self.waits = Waits(coordinator, presence, run)
+        self.troubles = Troubles(time.monotonic if run.clock == "virtual" else run.now)
+
+    def tick(self) -> None:
+        """Write a new summary of the run's state if the last summary is old enough."""
+        if time.monotonic() < self._due:
+            return
+        self._due = time.monotonic() + EVERY_S
+        takers = self._port.depths().get("assignments", (0, None))[1]
+        has_pool = self._coordinator.experiment.task.clients > 0  # sites need no worker
+        self._presence.watch(takers, len(self._coordinator.turns.open) if has_pool else 0)
+        body = self.now().body()
+        self._port.show(body)
+        part = self._file.with_suffix(".tmp")
+        with suppress(OSError):  # the ledger reports a full disk
+            part.write_bytes(body)
+            os.replace(part, self._file)
+
+    def end(self, how: str) -> None:
+        """Publish the last summary, which says how the run ended, and delete ``live.json``."""
+        self._port.show(self.now().model_copy(update={"ended": how}).body())
+        with suppress(OSError):
+            self._file.unlink()
+
+    def now(self) -> RunStatus:
+        """Returns the present state of the run."""
+        coordinator = self._coordinator
+        presence = self._presence
+        now = self._run.now()
+        experiment = coordinator.experiment
+        held = coordinator.buffer.held
+        turns = coordinator.turns.open
+        pooled = experiment.task.clients > 0
+        filled, goal = _filling(experiment, held)
+        evaluated = coordinator.evaluations.newest
+        trouble = self._port.waits()
+        return RunStatus.model_construct(
+            run_id=coordinator.run.run_id,
+            epoch=coordinator.run.epoch,
+            at=time.time(),
+            name=experiment.experiment.name[:200],
+            task=experiment.task.name[:200],
+            strategy=experiment.aggregation.strategy[:200],
+            mode=experiment.participation.mode,
+            clients=experiment.task.clients,
+            phase=coordinator.phase,
+            version=coordinator.version,
+            of_versions=experiment.experiment.versions,
+            counted=coordinator.updates,
+            elapsed_s=max(0.0, coordinator.elapsed_s(now)),
+            virtual=self._run.clock == "virtual",
+            host=socket.gethostname()[:200],
+            trigger=experiment.aggregation.trigger[:200],
+            filled=filled,
+            goal=goal,
+            buffered=held.updates,
+            in_flight=len(turns) if pooled else None,
+            concurrency=experiment.concurrency if pooled else None,
+            turns=[
+                OpenTurn.model_construct(
+                    client=turn.client,
+                    version=max(0, turn.version),
+                    for_s=max(0.0, now - issued),
+                    worker=presence.trainer_of(turn.client, issued),
+                )
+                for turn, issued in islice(turns.values(), MAX_NAMED)
+            ],
+            workers=presence.workers,
+            slots=presence.slots,
+            present=[
+                Participant.model_construct(
+                    name=name,
+                    slots=slots,
+                    heard_at=heard,
+                    trained_on=presence.trained_on.get(name, ""),
+                    transfer=presence.transfer_of(name),
+                )
+                for name, slots, heard in presence.newest(MAX_NAMED)
+            ],
+            evaluated_version=evaluated.version if evaluated else None,
+            metrics=dict(evaluated.metrics) if evaluated else {},
+            best_by=(experiment.experiment.best_by or "")[:400],
+            depths={
+                name: Depth.model_construct(ready=ready, consumers=consumers)
+                for name, (ready, consumers) in (() if trouble else self._port.depths().items())
+            },
+            broker=trouble[:400],
+            failed_in_a_row=self.troubles.failed_in_a_row,
+            failure=self.troubles.failure[:400],
+            pause_s=self.troubles.pause_s,
+            longest_pause_s=self.troubles.longest_pause_s,
+            missing_sites=self.waits.sentences()[:400],
+            busy=self.troubles.busy,
+            slow_link=self._slow_link()[:400],
+        )
+
+    def _slow_link(self) -> str:
+        experiment = self._coordinator.experiment
+        if experiment.bits == "auto" or experiment.participation.lora_ranks:
+            return ""
+        return self._presence.slow_links.advice(self._run.now())
+
+
+def _filling(experiment: Experiment, held: Held) -> tuple[int, int]:
+    """Returns how much the buffer has and how much it needs to close, in its trigger's unit."""
+    table = experiment.aggregation
+    if table.trigger == "examples":
+        goal = (table.trigger_parameters or {})["examples"]
+        assert isinstance(goal, int)  # the trigger has checked this value
+        return held.examples, goal
+    return len(held.clients) if table.trigger == "clients" else held.updates, experiment.quorum

@@ -1,0 +1,173 @@
+"""Says for whom a version waits, why and until when, and without which sites a run goes on."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from itertools import islice
+from math import inf
+
+from fluffle.aggregator.coordinator.coordinator import Coordinator
+from fluffle.aggregator.coordinator.effects import Effect, Finish, MakeVersion
+from fluffle.aggregator.coordinator.failed_trainings import needed
+from fluffle.aggregator.coordinator.roster import is_site
+from fluffle.aggregator.coordinator.version_decision import Wait
+from fluffle.aggregator.observers.base import Observer
+from fluffle.aggregator.observers.presence import Presence
+from fluffle.aggregator.run_context import RunContext
+from fluffle.base.durations import seconds_unit
+
+_log = logging.getLogger(__name__)
+
+#: Shorter waits, in seconds, need no explanation in the status, and in the log.
+_SHOWN_S = 15.0
+_LOGGED_S = 60.0
+#: A sentence names at most so many clients.
+_NAMED = 3
+_ABSENT = ("new", "silent", "stuck", "left")
+_DOING = {
+    "new": "has not joined",
+    "undecided": "has not joined",
+    "asked": "has not begun",
+    "failed": "has failed",
+    "unable": "cannot take part",
+    "left": "has left",
+    "silent": "is silent",
+    "hung": "its training hangs",
+}
+_BECAUSE = {
+    "behind": " Fast clients wait, because a large part of the examples is far behind.",
+    "second": " A first update is judged beside that of another client.",
+}
+
+
+class Waits(Observer):
+    """Logs each absence once, and a long wait whenever its length has doubled."""
+
+    def __init__(self, coordinator: Coordinator, presence: Presence, run: RunContext) -> None:
+        self._coordinator = coordinator
+        self._presence = presence
+        self._clock = run.now
+        self._since = run.now()
+        # Nobody sits through a virtual wait.
+        self._first_logged_s = inf if run.clock == "virtual" else _LOGGED_S
+        self._say_after_s = self._first_logged_s
+        #: The absent sites when the newest version was made, and whether it has lacked its quorum.
+        self._absent: list[str] = []
+        self._was_short = False
+        self._hung: list[str] = []
+
+    def sentences(self) -> str:
+        """Returns what the status says; "" if no site is absent, and after a short wait."""
+        if self._first_logged_s == inf or self._coordinator.phase != "running":
+            return ""
+        text = self._waiting() if self._clock() - self._since >= _SHOWN_S else ""
+        if not text and (absent := [s for s in self._absent if self._state(s) in _ABSENT]):
+            text = f"The run goes on without {self._listed(absent)}."
+        return f"{text} {self._hangs(self._coordinator.roster.among('hung'))}".strip()
+
+    def tick(self) -> None:
+        """Log a long wait, and pooled clients that hang."""
+        hung = [*self._coordinator.roster.among("hung")]
+        if new := [client for client in hung if client not in self._hung]:
+            _log.warning(self._hangs(new))
+        self._hung = hung
+        self._absent = [site for site in self._absent if self._state(site) in _ABSENT]
+        waited_s = self._clock() - self._since
+        if waited_s >= self._say_after_s:
+            self._say_after_s = 2 * waited_s
+            if waiting := self._waiting():
+                _log.info(waiting)
+
+    def after(self, effect: Effect) -> None:
+        """Log the sites that a new version or the last version lacks."""
+        if isinstance(effect, MakeVersion):
+            self._since = self._clock()
+            self._say_after_s = self._first_logged_s
+            if effect.version and self._coordinator.experiment.residents:
+                self._note_absent(effect)
+        elif isinstance(effect, Finish) and self._absent and self._was_short:
+            _log.warning(
+                f"the last version was made without {self._listed(self._absent)}, so it may fit "
+                "the data there badly"
+            )
+
+    def _note_absent(self, made: MakeVersion) -> None:
+        coordinator = self._coordinator
+        before = self._absent
+        self._was_short = made.closed_by in ("deadline", "absences")
+        # Sites start one after the other, so one that is new is news only if a version lacks it.
+        states = _ABSENT if self._was_short else {*_ABSENT} - {"new"}
+        counted = {update.client for update in coordinator.buffer.closed}
+        missing = [site for site in coordinator.experiment.residents if site not in counted]
+        self._absent = [site for site in missing if self._state(site) in states]
+        if new := [site for site in self._absent if site not in before]:
+            _log.warning(f"version {made.version} goes on without {self._listed(new)}")
+
+    def _hangs(self, clients: Collection[str]) -> str:
+        if not clients:
+            return ""
+        return (
+            f"No turn goes to {self._listed(clients)}. Such a training occupies a slot until its "
+            "worker is started again. The worker's log says where the training stands."
+        )
+
+    def _waiting(self) -> str:
+        coordinator = self._coordinator
+        wait = coordinator.wait
+        if wait is None or not wait.clients:
+            return ""
+        waited = _duration(self._clock() - self._since)
+        text = f"Version {coordinator.version + 1} has waited {waited}"
+        text += f" for {self._listed(wait.clients)}.{_BECAUSE.get(wait.reason, '')}"
+        return f"{text} {self._end_of(wait)}"
+
+    def _end_of(self, wait: Wait) -> str:
+        """Returns when the wait ends, and how an organiser can end it sooner."""
+        coordinator = self._coordinator
+        experiment = coordinator.experiment
+        updates = coordinator.buffer.size
+        is_anybody_at_work = bool(coordinator.roster.at_work(self._clock()))
+        if not (updates or is_anybody_at_work) and wait.reason != "undecided":
+            return "It has no update, and waits until clients answer."
+        if wait.limit == inf or 0 < updates < experiment.min_updates:
+            return f"It waits until it has {needed(experiment)}, and has {updates}."
+        left = _duration(max(0.0, wait.limit - self._clock()))
+        if not experiment.awaits_trainings:
+            ends = f"The wait ends in {left} at the latest."
+        elif wait.reason == "undecided":
+            ends = f"The wait ends in {left}."
+        else:
+            ends = f"Without progress, the wait ends in {left}."
+        if experiment.residents and wait.limit - self._clock() > _SHOWN_S:
+            return f"{ends} To shorten it, start the aggregator again with aggregation.deadline_s."
+        return ends
+
+    def _state(self, name: str) -> str:
+        return self._coordinator.attendance.state_at(name, self._clock())
+
+    def _doing(self, name: str) -> str:
+        state = self._state(name)
+        if state in _DOING:
+            return _DOING[state]
+        pauses = self._coordinator.attendance.pauses
+        if pauses.keeps_restarting(name):
+            return "restarts again and again"
+        doing = self._presence.transfer_of(name) or "training"
+        still_s = pauses.still_s(name, self._clock())
+        if state == "stuck" or still_s >= _SHOWN_S:
+            return f"{doing}, no sign of progress for {_duration(still_s)}"
+        return doing
+
+    def _listed(self, clients: Collection[str]) -> str:
+        named = [
+            f"{name if is_site(name) else f'client {name}'} ({self._doing(name)})"
+            for name in islice(clients, _NAMED)
+        ]
+        more = f" and {len(clients) - _NAMED} more" if len(clients) > _NAMED else ""
+        return ", ".join(named) + more
+
+
+def _duration(seconds: float) -> str:
+    by, unit = seconds_unit(seconds)
+    return f"{seconds / by:.0f} {unit}"

@@ -1,0 +1,1 @@
+"""Fluffle's own strategies. Each module begins with its paper and equation."""

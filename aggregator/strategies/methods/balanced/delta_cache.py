@@ -1,0 +1,187 @@
+"""Decides which deltas the strategy balanced remembers, and adds them up.
+
+A delta stays until its client answers again or leaves the run. A delta that is ``UNUSUAL`` times as
+long as expected counts in one version and is not remembered, so it does its harm only once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from fluffle.aggregator.expected_norm import STRAIGHT_LINE
+from fluffle.aggregator.mapped_tensors import have_read
+from fluffle.aggregator.strategies.arithmetic.server_optimizers import Sgd
+from fluffle.aggregator.strategies.arithmetic.state_operations import is_non_trainable, server_step
+from fluffle.aggregator.strategies.arithmetic.summation import Sum, add_all_scaled, squared_norm
+from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, dot, part_ahead, sample
+from fluffle.aggregator.strategies.base import State, model_of
+from fluffle.aggregator.strategies.methods.balanced.cache_entries import (
+    DeltaFacts,
+    LastDelta,
+    NewDelta,
+    last_deltas,
+    new_deltas,
+    take_gone,
+    with_entries,
+)
+from fluffle.schemas import Tensors
+from fluffle.schemas.tensors import Array
+
+UNUSUAL = 3.0
+#: The name under which ledgers have stored the ``CacheLimits``.
+LIMITS = "server/course"
+
+#: Deltas, each with its factor in a step.
+Terms = list[tuple[float, Tensors]]
+
+
+class CacheLimits(NamedTuple):
+    """The state has these numbers, because a replay needs those of the run's start, whoever joins
+    later.
+    """
+
+    #: How many clients can train at the same time.
+    training: float
+    #: How many deltas may be remembered.
+    capacity: int
+
+    @classmethod
+    def of(cls, state: State) -> CacheLimits:
+        training, capacity, *_ = state[LIMITS].tolist()  # formula 1 stores further numbers
+        return cls(training, int(capacity))
+
+
+class Memory:
+    """The clients' last deltas between the closing of a buffer and the next version."""
+
+    def __init__(self, state: State, fades: bool) -> None:
+        """fades: whether outdated running statistics lose their weight."""
+        self._fades = fades
+        self._state = dict(state)
+        gone = take_gone(self._state)
+        self.training, self._capacity = CacheLimits.of(state)
+        self._model = model_of(state)
+        self.trajectory = Trajectory.of(state).ending_at(self._model)
+        #: The entries of the last version.
+        self.before = last_deltas(state)
+        new = new_deltas(state)
+        #: The number of updates in the buffer.
+        self.updates = sum(one.updates for one in new.values())
+        self.new = {entry: one for entry, one in new.items() if entry not in gone}
+        self._changed = {entry: self._entry_for(entry, one) for entry, one in self.new.items()}
+        self.unusual = self._set_unusual_aside()
+        self.forget(gone)
+
+    def forget(self, entries: Collection[str]) -> None:
+        """Leave these clients out until they answer again."""
+        for entry, last in self._with_examples().items():
+            if entry in entries:
+                self._changed[entry] = LastDelta(replace(last.facts, examples=0.0))
+        #: The entries that count in the next version.
+        self.counting = self._with_examples()
+        self._examples = math.fsum(last.facts.examples for last in self.counting.values())
+
+    def share(self, last: LastDelta) -> float:
+        """Returns the client's share of the examples."""
+        return last.facts.examples / self._examples
+
+    def answered(self) -> float:
+        """Returns the part of the first trainings that have ended."""
+        return min(1.0, len(self.before.keys() | self.new.keys()) / self.training)
+
+    def ahead(self, factor: float, last: LastDelta | None) -> Terms:
+        """Returns the part of a delta that is still ahead, with this factor."""
+        if not factor or last is None or not last.tensors:
+            return []
+        factor *= part_ahead(last.sample, self.trajectory.points[-1] - last.base)
+        return [(factor, last.tensors)] if factor else []
+
+    def moved_by(self, terms: Terms) -> State:
+        """Returns the state of the next version, whose model has moved by the sum of the terms."""
+        shares = self._value_shares()
+        _, heaviest = max(shares, key=lambda pair: pair[0])
+        state = server_step(
+            self._state,
+            Sgd(1.0),
+            delta=lambda key, part: _sum(terms, key, part),
+            value=lambda key, part: _sum(shares, key, part),
+            exact=heaviest.__getitem__,
+        )
+        # Sites that have joined can make the entries too many. Those with the fewest examples go.
+        by_size = sorted(self.counting, key=lambda entry: -self.counting[entry].facts.examples)
+        self.forget(by_size[self._capacity :])
+        trajectory = self.trajectory.continued_to(model_of(state))
+        entries = with_entries(self._state, self._changed)
+        return {**state, **entries, **trajectory.state, LIMITS: self._state[LIMITS]}
+
+    def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
+        trained = (a for key, a in sorted(new.tensors.items()) if not is_non_trainable(key))
+        length = math.sqrt(math.fsum(map(squared_norm, trained)))
+        facts = DeltaFacts(new.examples, new.staleness, length)
+        base = self.trajectory.points[-1] - self.trajectory.change_since(new.staleness)
+        last = LastDelta(facts, new.tensors, sample(new.tensors, self._model), base)
+        have_read(new.tensors.values())
+        return last
+
+    def _set_unusual_aside(self) -> dict[str, LastDelta]:
+        """Returns the new deltas that are too long to be remembered. Their clients keep their
+        earlier deltas.
+        """
+        counting = self._with_examples()
+        unusual = {
+            entry: last
+            for entry, last in self._changed.items()
+            if last.facts.length > UNUSUAL * self._expected_length(entry, counting)
+        }
+        for entry, last in unusual.items():
+            earlier = self.before.get(entry, LastDelta(last.facts))
+            self._changed[entry] = replace(earlier, facts=last.facts)
+        return unusual
+
+    def _expected_length(self, entry: str, counting: dict[str, LastDelta]) -> float:
+        """Returns the length of the client's earlier delta, or else the usual one of the others."""
+        if entry in self.before:
+            return self.before[entry].facts.length
+        others = (last.facts for name, last in counting.items() if name != entry)
+        peers = [(other.length, other.examples) for other in others]
+        expected = STRAIGHT_LINE.expected(peers, counting[entry].facts.examples)
+        return math.inf if expected is None else expected
+
+    def _with_examples(self) -> dict[str, LastDelta]:
+        entries = sorted((self.before | self._changed).items())
+        return {entry: last for entry, last in entries if last.facts.examples}
+
+    def _value_shares(self) -> Terms:
+        """Returns the terms for the values that are not trained."""
+        known = [last for last in self.counting.values() if last.tensors]
+        terms = [(last.facts.examples * self._freshness(last), last.tensors) for last in known]
+        total = math.fsum(weight for weight, _ in terms)
+        shares = [(weight / total, tensors) for weight, tensors in terms if weight]
+        return shares or [(1.0, self._model)]
+
+    def _freshness(self, last: LastDelta) -> float:
+        """Returns f_i. Running statistics describe the weights along the client's training, and are
+        wrong for a model that has gone further than this training went.
+        """
+        way = self.trajectory.points[-1] - last.base
+        gone = dot(way, way)
+        if not (gone and self._fades):
+            return 1.0
+        trained = last.facts.length * last.facts.length
+        ratio = gone / trained if trained else math.inf
+        squared = ratio * ratio  # pow() may round differently on another machine
+        return 1 / (1 + squared * squared)
+
+
+def _sum(terms: Iterable[tuple[float, Tensors]], key: str, part: slice) -> Sum:
+    """For one tensor, returns a slice of the terms' sum."""
+    total = np.zeros(part.stop - part.start)
+    rows: list[tuple[float, Array]] = [(w, tensors[key].reshape(-1)[part]) for w, tensors in terms]
+    add_all_scaled(total, rows)
+    have_read(row for _, row in rows)
+    return total

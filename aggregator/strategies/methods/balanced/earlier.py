@@ -1,0 +1,159 @@
+"""The formula that balanced had in 0.4.0. Runs of this release continue and replay with it::
+
+    eta = min(1, gain / T),   c_i = min(JUMP, p_i (E_i - eta))
+
+E_i is the sum of all eta since the client's earlier update. A client that is silent for ``SILENCE``
+of its periods is forgotten. With 20 to 200 clients, this formula lets the model swing.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import astuple, dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+
+from fluffle.aggregator.strategies.base import State
+from fluffle.aggregator.strategies.methods.balanced.cache_entries import LastDelta, NewDelta
+from fluffle.aggregator.strategies.methods.balanced.delta_cache import LIMITS, Memory, Terms
+
+#: A gain of 1 moves the model as fast as rounds whose clients all have the mean duration.
+MIN_GAIN = 1.0
+MAX_GAIN = 3.0
+#: Equal delays let a model swing most easily. So the limit of the gain is the first number, plus
+#: the second times the delays' standard deviation as a part of their mean.
+_GAIN_IN_STEP = 1.8
+_GAIN_BY_SPREAD = 1.5
+#: The largest correction, as a part of the difference between a client's two deltas.
+JUMP = 0.3
+SILENCE = 3.0
+#: A period grows at most by the first factor, so a week of silence does not become the period. It
+#: falls at most to the second factor, so one quick training does not end in being forgotten.
+_PERIOD_RISE = 4.0
+_PERIOD_FALL = 0.7
+
+
+@dataclass(frozen=True, slots=True)
+class _Schedule:
+    """The strategy's own numbers. A replay needs those of the run's start, whoever joins later."""
+
+    #: How many clients can train at the same time, and how many deltas may be remembered.
+    training: float
+    capacity: float
+    gain: float = MAX_GAIN
+    version: float = 0.0
+    #: The sum of all eta.
+    progress: float = 0.0
+    #: The number of versions in the present lap.
+    lap_versions: float = 0.0
+
+
+class _Timing(NamedTuple):
+    #: The first version with a client's last update, and the sum of all eta before this version.
+    version: float
+    progress: float
+    #: The usual number of versions between two updates of the client.
+    period: float
+
+
+def _timing(last: LastDelta) -> _Timing:
+    return _Timing(*last.facts.timing)
+
+
+def first_formula(state: State, fades: bool) -> State:
+    """Returns the state of the next version."""
+    return _Step(state, fades).following()
+
+
+class _Step(Memory):
+    def __init__(self, state: State, fades: bool) -> None:
+        schedule = _Schedule(*state[LIMITS].tolist())
+        self._schedule = replace(schedule, version=schedule.version + 1)
+        super().__init__(state, fades)
+        self.forget(self._silent())
+
+    def following(self) -> State:
+        schedule = self._schedule
+        terms: Terms = []
+        if self.counting:
+            delay, spread = self._delay()
+            schedule = self._after_lap(delay)
+            gain = min(schedule.gain, _GAIN_IN_STEP + _GAIN_BY_SPREAD * spread)
+            eta = min(1.0, gain / delay)
+            terms = self._terms(eta)
+            schedule = replace(schedule, gain=gain, progress=schedule.progress + eta)
+        return self.moved_by(terms) | {LIMITS: np.array(astuple(schedule))}
+
+    def _entry_for(self, entry: str, new: NewDelta) -> LastDelta:
+        schedule = self._schedule
+        period = new.staleness + 1
+        if (before := self.before.get(entry)) is not None:
+            gap = schedule.version - _timing(before).version
+            usual = _timing(before).period
+            period = max(period, min(gap, _PERIOD_RISE * usual), _PERIOD_FALL * usual)
+        last = super()._entry_for(entry, new)
+        timing = _Timing(schedule.version, schedule.progress, period)
+        return replace(last, facts=replace(last.facts, timing=timing))
+
+    def _silent(self) -> set[str]:
+        # Clients that are chosen at random have gaps of this length, whatever their last gaps were.
+        usual = max(self._schedule.training, len(self.before)) / self.updates
+        return {
+            entry
+            for entry, last in self.counting.items()
+            if self._schedule.version - _timing(last).version
+            > SILENCE * max(_timing(last).period, usual)
+        }
+
+    def _delay(self) -> tuple[float, float]:
+        """Returns T, and the standard deviation of the delays as a part of their mean."""
+        delays = [(self.share(last), self._delay_of(last)) for last in self.counting.values()]
+        mean = math.fsum(share * delay for share, delay in delays)
+        variance = math.fsum(share * (delay - mean) * (delay - mean) for share, delay in delays)
+        # The first updates are fresh only because the run has just begun.
+        training = self._schedule.training
+        unanswered = (1 - self.answered()) * training
+        at_first = min(unanswered / self.updates, training / self._schedule.version)
+        return max(mean, at_first), math.sqrt(variance) / mean
+
+    def _delay_of(self, last: LastDelta) -> float:
+        """Returns the number of versions for which a delta lags behind the model."""
+        period = _timing(last).period
+        # What c_i does not correct is half a period older than its staleness says.
+        uncorrected = max(0.0, 1 - JUMP / (self.share(last) * self._schedule.gain))
+        lag = last.facts.staleness + 0.5 + uncorrected * (period - 1) / 2
+        # Clients that answer at the same moment start from the same version. The first of their
+        # updates are fresh, but all lead to the same point.
+        training = self._schedule.training
+        idle = max(0.0, len(self.before) - training) / self.updates
+        return max(lag, min(period - idle, training / self.updates))
+
+    def _after_lap(self, delay: float) -> _Schedule:
+        """Returns the schedule, with a new gain if a training's time has passed since the last."""
+        schedule = self._schedule
+        newcomers = self.new.keys() - self.before.keys()
+        if any(self.share(self._changed[entry]) > 0.5 for entry in newcomers):
+            # The gain has followed the way to an optimum that most of the examples do not share.
+            return replace(schedule, gain=MAX_GAIN, lap_versions=1.0)
+        if schedule.lap_versions < delay:
+            return replace(schedule, lap_versions=schedule.lap_versions + 1)
+        gain = schedule.gain * self.trajectory.straightness(schedule.lap_versions)
+        return replace(schedule, gain=min(MAX_GAIN, max(MIN_GAIN, gain)), lap_versions=1.0)
+
+    def _terms(self, eta: float) -> Terms:
+        terms: Terms = []
+        for entry, last in self.counting.items():
+            share = self.share(last)
+            factor = eta * share
+            before = self.before.get(entry)
+            if entry in self.unusual:
+                terms += self.ahead(share * self.answered(), self.unusual[entry])
+                continue
+            if entry in self.new and before is not None and before.tensors:
+                stood_in = self._schedule.progress - _timing(before).progress
+                correction = min(JUMP, share * max(0.0, stood_in - eta))
+                terms += self.ahead(-correction, before)
+                factor += correction
+            terms += self.ahead(factor, last)
+        return terms

@@ -1,0 +1,219 @@
+"""Paced, Fluffle's own strategy: FedBuff with steps that follow the staleness.
+
+A delta leads from the client's base version towards the client's optimum. While one client trains,
+the aggregator makes tau versions, whose deltas lead to about the same point. Whole steps would go
+tau times too far. So these tau steps together are only ``gain`` times as long as a mean delta::
+
+    x <- x + sum_i w_i a_i Delta_i / max(sum_i w_i, W (T + 1/2 + 1/K) / gain)
+
+    w_i = n_i min(1, r_i, FAR (1 + T) / (1 + tau_i)),   r_i = (1 + tau_i + I) / (1 + T + I)
+    a_i = 1 - <x - x_base, Delta_i> / <Delta_i, Delta_i>, but between 0 and 1
+
+a_i is the part of a delta that is still ahead: the model has gone the rest since the client's base
+version. Without it, the long delta of a slow client would carry the model beyond the optimum.
+
+T, W and K are running means of the staleness, of a buffer's sum of weights, and of its number of
+updates. A client waits about I versions for its next turn. A client with r < 1 answers more often
+than others, and w_i takes back this advantage. A step is never longer than the buffer's mean delta,
+which is FedAvg's step. While no update is stale, it is exactly this step.
+
+Until the staleness is measured, T is the staleness with all clients training at the same time.
+
+A *lap* is the time of one training: T + 1/2 versions. If the model moves in the same direction in
+two laps, the gain rises. If the model turns, it swings or has arrived, and the gain falls.
+
+Values that are not trained (batch-norm statistics) are averaged with the weights w_i.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass, replace
+from statistics import fmean
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from fluffle.aggregator.strategies.arithmetic.server_optimizers import Sgd
+from fluffle.aggregator.strategies.arithmetic.staleness_weights import constant
+from fluffle.aggregator.strategies.arithmetic.state_operations import (
+    Plain,
+    add_all_to_buffer,
+    buffered,
+    mean_step,
+    note_stalenesses,
+    stalenesses_of,
+    with_model,
+)
+from fluffle.aggregator.strategies.arithmetic.trajectory import Trajectory, part_ahead, sample
+from fluffle.aggregator.strategies.base import Parameters, State, Strategy, Summing, model_of
+from fluffle.aggregator.strategies.methods.fedbuff import FedBuff
+from fluffle.schemas import ClientUpdate, Experiment, Tensors
+
+#: A gain of 1 moves the model as fast as synchronous rounds do.
+MIN_GAIN = 0.5
+MAX_GAIN = 2.0
+#: The limit without a_i. Above pi / 2, a model whose clients reach their optimum in one training
+#: then swings more and more.
+MAX_GAIN_UNSEEN = 1.4
+#: Updates that are more than this many times as stale as usual count less.
+FAR = 4.0
+
+_PACE = "server/pace"
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """What the strategy has measured so far."""
+
+    gain: float
+    #: K, W and T.
+    updates: float
+    weight: float = 0.0
+    staleness: float = 0.0
+    #: The number of updates on which T is based.
+    timed_updates: float = 0.0
+    version: float = 0.0
+    #: The number of versions in the present lap.
+    lap_versions: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Paced(Plain, Summing):
+    """Moves the model by a part of the mean delta. The staler updates are, the smaller the part."""
+
+    #: The largest number of clients that can train at the same time; 1 if no update can be stale.
+    clients: int
+    quorum: int
+    #: The number of clients that wait for a turn while the others train.
+    waiting: int = 0
+    #: Whether an update's examples and direction may decide how much it counts. Otherwise, n_i and
+    #: a_i are 1.
+    sees_updates: bool = True
+
+    def init(self, weights: Tensors) -> State:
+        """Returns the state at version 0."""
+        pace = Pace(gain=self._max_gain, updates=float(self.quorum))
+        trajectory = Trajectory.starting_at(weights)
+        return {**with_model(weights), **trajectory.state, _PACE: np.array(astuple(pace))}
+
+    def accept_all(self, state: State, updates: Sequence[tuple[ClientUpdate, int]]) -> State:
+        """Add the updates to the buffer: sum += w a Delta"""
+        pace = Pace(*state[_PACE].tolist())
+        trajectory = Trajectory.of(state)
+        names = model_of(state).keys()
+        rows = []
+        for update, staleness in updates:
+            weight = self.share(pace, staleness) * (update.examples if self.sees_updates else 1)
+            ahead = 1.0
+            if self.sees_updates and staleness:
+                change = trajectory.change_since(staleness)
+                ahead = part_ahead(sample(update.tensors, names), change)
+            rows.append((weight * ahead, weight, update.tensors))
+        note_stalenesses(state, [staleness for _, staleness in updates])
+        return add_all_to_buffer(state, rows)
+
+    def step(self, state: State) -> State:
+        """Make the next version: x <- x + sum / max(sum of weights, W (T + 1/2 + 1/K) / gain)"""
+        weight = buffered(state, "weight")
+        stalenesses = stalenesses_of(state)
+        pace = _with_buffer(Pace(*state[_PACE].tolist()), weight, len(stalenesses))
+        timed = [tau for tau in stalenesses if self._shows_duration(pace, tau)]
+        pace = self._with_stalenesses(pace, timed)
+        timed_share = len(timed) / len(stalenesses)
+        delay = timed_share * pace.staleness + (1 - timed_share) * self._full_staleness(pace)
+
+        trajectory = Trajectory.of(state)
+        if pace.lap_versions >= delay + 0.5:
+            gain = pace.gain * trajectory.straightness(pace.lap_versions)
+            pace = replace(pace, gain=min(self._max_gain, max(MIN_GAIN, gain)), lap_versions=0.0)
+
+        divisor = weight
+        if delay > 0:
+            divisor = max(weight, pace.weight * (delay + 0.5 + 1 / pace.updates) / pace.gain)
+        following = mean_step(state, Sgd(1.0), divisor or 1.0)
+        pace = replace(pace, version=pace.version + 1, lap_versions=pace.lap_versions + 1)
+        trajectory = trajectory.continued_to(model_of(following))
+        return {**following, **trajectory.state, _PACE: np.array(astuple(pace))}
+
+    @property
+    def _max_gain(self) -> float:
+        return MAX_GAIN if self.sees_updates else MAX_GAIN_UNSEEN
+
+    def _full_staleness(self, pace: Pace) -> float:
+        """Returns the mean staleness if all clients train at the same time."""
+        return (self.clients - 1) / pace.updates
+
+    def _shows_duration(self, pace: Pace, staleness: int) -> bool:
+        """Returns whether this staleness tells how many versions a training takes. The first
+        updates from version 0 do not: they are fresh only because the run has just begun.
+        """
+        return staleness < pace.version or staleness >= self._full_staleness(pace)
+
+    def _far_staleness(self, pace: Pace) -> float:
+        """Returns the staleness above which an update is unusually old."""
+        return FAR * (1 + max(pace.staleness, self._full_staleness(pace))) - 1
+
+    def share(self, pace: Pace, staleness: int) -> float:
+        """Returns the factor of an update's examples in its weight."""
+        if not self._shows_duration(pace, staleness):
+            return 1.0
+        idle = self.waiting / pace.updates
+        rarity = (1 + staleness + idle) / (1 + pace.staleness + idle)
+        return min(1.0, rarity, (1 + self._far_staleness(pace)) / (1 + staleness))
+
+    def _with_stalenesses(self, pace: Pace, stalenesses: Sequence[int]) -> Pace:
+        """Returns the pace with these stalenesses in T."""
+        if not stalenesses:
+            return pace
+        # Without the limit, one site that returns after a week would slow down the run for long.
+        limit = self._far_staleness(pace)
+        mean = fmean(min(staleness, limit) for staleness in stalenesses)
+        timed_updates = pace.timed_updates + len(stalenesses)
+        rate = max(len(stalenesses) / timed_updates, 1 / (pace.staleness + 2))
+        staleness = pace.staleness + rate * (mean - pace.staleness)
+        return replace(pace, staleness=staleness, timed_updates=timed_updates)
+
+
+def _with_buffer(pace: Pace, weight: float, updates: int) -> Pace:
+    """Returns the pace with this buffer in W and K. Both means remember about one lap."""
+    rate = max(1 / (pace.version + 1), 1 / (pace.staleness + 2))
+    return replace(
+        pace,
+        weight=pace.weight + rate * (weight - pace.weight),
+        updates=pace.updates + rate * (updates - pace.updates),
+    )
+
+
+class PacedKeys(Parameters):
+    """What the tables of paced and balanced have in common."""
+
+    def default_quorum(self, clients: int) -> int:
+        """Returns a fifth of the clients, so that 100 versions are as much work as 20 rounds."""
+        return max(super().default_quorum(clients), clients // 5)
+
+    def paced(self, experiment: Experiment) -> Paced:
+        """Returns the strategy paced for a run in concurrent mode."""
+        clients = 1 if experiment.max_staleness == 0 else experiment.in_flight
+        waiting = experiment.everybody - experiment.in_flight
+        # The noise of [privacy] hides an update only if the update's weight is at most 1, and a
+        # masked update has no direction.
+        is_hidden = bool(experiment.privacy or experiment.secure_aggregation)
+        return Paced(clients, experiment.quorum, max(0, waiting), sees_updates=not is_hidden)
+
+
+class PacedParameters(PacedKeys):
+    """Take a step along the mean update. The more clients train at the same time, the smaller the
+    step is, so that the model converges with any number of clients.
+    """
+
+    private: ClassVar[bool] = True
+    linear: ClassVar[bool] = True
+
+    strategy: Literal["paced"] = "paced"
+
+    def make(self, experiment: Experiment) -> Strategy:
+        """Make the strategy. Cohorts have no staleness, so their steps are whole mean deltas."""
+        if experiment.participation.mode == "cohort":
+            return FedBuff(Sgd(1.0), constant)
+        return self.paced(experiment)

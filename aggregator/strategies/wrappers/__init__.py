@@ -1,0 +1,1 @@
+"""Strategies that wrap another one, for tables such as ``[privacy]``."""

@@ -1,0 +1,1 @@
+"""Connections, channels, publishers and consumers that recover from a broker's failures."""

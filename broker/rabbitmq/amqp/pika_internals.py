@@ -1,0 +1,144 @@
+"""Every private name of pika that Fluffle uses. Most make pika safe against hostile messages.
+
+pika decodes a sender's properties without limits. The connection ends if a header contains NaN, a
+date after the year 9999, or lists with a thousand levels. The broker then delivers the same message
+again, and the next connection ends, too. Besides, pika accepts bodies of any length, and a broker
+sends up to ``prefetch`` messages at once. This module drops such properties, and keeps only the
+hash of a body that is too long.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+import struct
+from typing import Any
+
+import pika
+from pika import frame, spec
+from pika.adapters.blocking_connection import BlockingChannel
+from pika.channel import Channel, ContentFrameAssembler
+
+from fluffle.broker.rabbitmq.amqp.http_proxy import services
+
+#: How many bytes to read from the socket at once. pika itself reads only 4 KiB, and copies an
+#: incomplete frame after each read. Even larger reads would make small messages slower.
+_READ_BYTES = 16 * 1024
+#: The longest frame. The frames of a large body have this length, so each is read at once.
+_FRAME_BYTES = spec.FRAME_MAX_SIZE
+
+
+class Connection(pika.SelectConnection):  # type: ignore[misc]
+    """A connection that does not end when a message has invalid properties. If the parameters name
+    a proxy, the connection uses this proxy.
+    """
+
+    @classmethod
+    def create_connection(cls, connection_configs, on_done, custom_ioloop=None, workflow=None):  # type: ignore[no-untyped-def]
+        """Called by ``pika.BlockingConnection`` to make its connections."""
+        nbio = services(connection_configs[0], custom_ioloop)
+        return cls._start_connection_workflow(
+            connection_configs=connection_configs,
+            connection_factory=lambda one: cls(
+                one, custom_ioloop=nbio, internal_connection_workflow=False
+            ),
+            nbio=nbio,
+            workflow=workflow,
+            on_done=on_done,
+        )
+
+    def _proto_connection_made(self, transport):  # type: ignore[no-untyped-def]
+        transport._MAX_RECV_BYTES = _READ_BYTES
+        super()._proto_connection_made(transport)
+
+    def _read_frame(self):  # type: ignore[no-untyped-def]
+        try:
+            length, read = super()._read_frame()
+        except Exception:
+            bare = _bare_header(self._frame_buffer)
+            if bare is None:
+                raise
+            return bare
+        if self._transport is not None:  # the connection may be ending
+            next_bytes = length or _FRAME_BYTES - len(self._frame_buffer)
+            self._transport._MAX_RECV_BYTES = max(_READ_BYTES, next_bytes)
+        return length, read
+
+
+class Cut(bytes):
+    """Stands for a body that was too long. It is empty, but has the original body's hash."""
+
+    sha256: str
+
+
+class Assembler(ContentFrameAssembler):  # type: ignore[misc]
+    """Joins the frames of a message. ``Cut`` replaces bodies of more than ``limit`` bytes."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__()
+        self.limit = limit
+        self._digest = hashlib.sha256()
+
+    @property
+    def under_way(self) -> bool:
+        """Whether a message is arriving."""
+        return self._header_frame is not None
+
+    def _handle_body_frame(self, body_frame):  # type: ignore[no-untyped-def]
+        assert self._header_frame is not None
+        if self._header_frame.body_size <= self.limit:
+            return super()._handle_body_frame(body_frame)
+        self._digest.update(body_frame.fragment)
+        message = super()._handle_body_frame(body_frame)
+        self._body_fragments.clear()
+        if message is None:
+            return None
+        cut = Cut()
+        cut.sha256 = self._digest.hexdigest()
+        self._digest = hashlib.sha256()
+        return message[0], message[1], cut
+
+
+def bound(channel: Channel, limit: int) -> Assembler:
+    """Limit the bodies of messages that arrive on this new channel to ``limit`` bytes."""
+    assembler = Assembler(limit)
+    channel._content_assembler = assembler
+    return assembler
+
+
+def bound_blocking(channel: BlockingChannel, limit: int) -> None:
+    """As ``bound``, for a channel of a ``BlockingConnection``."""
+    bound(channel._impl, limit)
+
+
+def server_properties(connection: pika.BlockingConnection) -> dict[str, Any]:
+    """Returns what the broker has said about itself, such as its version."""
+    properties: dict[str, Any] = connection._impl.server_properties
+    return properties
+
+
+def loop_of(connection: pika.BlockingConnection) -> Any:
+    """Returns the loop in which the connection's calls wait."""
+    return connection._impl.ioloop
+
+
+def abort(connection: pika.BlockingConnection) -> None:
+    """Close the connection's socket, if it still has one, without a word to the broker."""
+    if connection._impl._transport is not None:
+        connection._impl._transport.abort()
+
+
+def socket_of(connection: Connection) -> socket.socket:
+    """Returns the socket of an open connection."""
+    found: socket.socket = connection._transport._sock
+    return found
+
+
+def _bare_header(data: bytes) -> tuple[int, frame.Header] | None:
+    """Returns the length of the header frame at the start, and the frame without its properties."""
+    kind, channel, size = struct.unpack_from(">BHL", data)
+    if kind != spec.FRAME_HEADER:
+        return None
+    body_size = struct.unpack_from(">Q", data, spec.FRAME_HEADER_SIZE + 4)[0]
+    end = spec.FRAME_HEADER_SIZE + size + spec.FRAME_END_SIZE
+    return end, frame.Header(channel, body_size, spec.BasicProperties())

@@ -1,0 +1,1 @@
+"""What only the leading aggregator does on RabbitMQ, and its election."""

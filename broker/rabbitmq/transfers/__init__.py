@@ -1,0 +1,1 @@
+"""Sends and receives models, updates and clients' states, whole or in parts."""

@@ -1,0 +1,292 @@
+"""Collects updates that arrive in parts, at the aggregator (see ``fluffle.broker.parts``)."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import logging
+import resource
+import tempfile
+import time
+from collections import Counter, OrderedDict, deque
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from pika.channel import Channel
+from pika.exceptions import ChannelClosedByBroker
+
+from fluffle.base.sizes import human_bytes
+from fluffle.broker.parts import (
+    FORGOTTEN_S,
+    MAX_PART_BYTES,
+    MISSING_S,
+    PART,
+    InFile,
+    Parts,
+    ReceivedParts,
+    joined,
+)
+from fluffle.broker.rabbitmq.amqp.connection import Link
+from fluffle.broker.rabbitmq.amqp.consumer import Consumer
+from fluffle.broker.rabbitmq.amqp.robust_channel import ACCESS_REFUSED, NOT_FOUND
+from fluffle.broker.rabbitmq.leader.topology_repair import OptionalQueue
+from fluffle.broker.topology import Topology
+from fluffle.broker.transport import Delivery, Envelope
+from fluffle.schemas.codec import MAX_BODY_BYTES
+
+_log = logging.getLogger(__name__)
+
+#: How many parts may wait in the inbox.
+_AHEAD = 16
+#: How many parts may be unacked.
+_ANY_NUMBER = 2**31
+#: The time after which the queue is bound again, in seconds. The queue must be bound again because
+#: RabbitMQ does not report a deleted binding.
+_BIND_AGAIN_S = 5.0
+#: How many finished updates to remember.
+_REMEMBERED = 10_000
+#: How many open files to ask the system for. Each update that is being collected needs one, and
+#: these updates may use half of all.
+_OPEN_FILES = 10_000
+#: No parts can arrive during a long pause between two requests for updates. So at most this many
+#: seconds of each pause count towards the time limits for missing parts.
+_LONGEST_STEP_S = 5.0
+
+#: Replaces the envelope of a part after its bytes were written to the file.
+_KEPT = Envelope(b"")
+
+#: The user that the broker has verified, and the name of the parts.
+_Key = tuple[str, str]
+
+
+class Part(NamedTuple):
+    """A received part, which the caller must pass to ``UpdatesInParts.keep``."""
+
+    received: Delivery
+
+
+class PartsConsumer(Consumer):
+    """Receives only a few parts at a time, but any number of received parts may be unacked."""
+
+    needs_time = "large updates that arrive slowly"
+
+    def __init__(self, link: Link, topology: Topology) -> None:
+        self._parts = topology.parts
+        self._declaration = OptionalQueue(self._parts)
+        super().__init__(
+            link, self._declare, _ANY_NUMBER, largest=MAX_PART_BYTES, declares=self._declaration
+        )
+        self._ahead = 0  # do not subscribe before ``begin``
+
+    def begin(self) -> None:
+        """Subscribe to the queue of parts, after the leader has declared the queue."""
+        with self.link.changed:
+            self.set_prefetch(_ANY_NUMBER, _AHEAD)
+
+    def broken(self, channel: Channel, error: ChannelClosedByBroker) -> bool:
+        """Handle a refusal. Without this queue, only updates that need parts must wait."""
+        refused = channel.connection in self._declaration.refused_on
+        if not refused or error.reply_code not in (ACCESS_REFUSED, NOT_FOUND):
+            return super().broken(channel, error)
+        self.link.inform(
+            f"this user has no right to create the queue {self._parts.name}. Updates that are too "
+            "large for one message wait until the broker's operators create this queue, or give "
+            "the user the permission"
+        )
+        self.close()
+        return True
+
+    def _declare(self, channel: Channel) -> str:
+        self.link.later(_BIND_AGAIN_S, lambda: self._bind_again(channel))
+        return self._declaration.declare(channel)
+
+    def _bind_again(self, channel: Channel) -> None:
+        if channel.is_open and channel.connection not in self._declaration.refused_on:
+            channel.queue_bind(self._parts.name, self._parts.exchange, self._parts.key)
+            self.link.later(_BIND_AGAIN_S, lambda: self._bind_again(channel))
+
+
+@dataclass(eq=False, slots=True)
+class Transfer:
+    """An update that arrives in parts. This object is also the receipt of the complete update."""
+
+    key: _Key
+    gathered: ReceivedParts
+    #: When the last part arrived, by the clock ``UpdatesInParts._now``.
+    at: float = 0.0
+    parts: list[Delivery] = field(default_factory=list)
+    #: The notices of this update, after the update was handed over. There are several notices if a
+    #: confirm was lost, or after a reconnect.
+    notices: list[Delivery] = field(default_factory=list)
+
+
+class UpdatesInParts:
+    """Assembles updates from their parts, in one thread. Only ``next`` needs ``changed``."""
+
+    def __init__(self, link: Link, topology: Topology, folder: Path | None) -> None:
+        """folder: for the updates that are being collected."""
+        _allow_open_files()
+        self.consumer = PartsConsumer(link, topology)
+        #: The largest update in bytes. Updates above this limit are not kept.
+        self.largest = MAX_BODY_BYTES
+        self._folder = folder or Path(tempfile.gettempdir())
+        self._transfers: dict[_Key, Transfer] = {}
+        #: Finished updates, with True if the update was acked, and False if it was forgotten
+        #: because its sender had stopped.
+        self._settled: OrderedDict[_Key, bool] = OrderedDict()
+        #: Updates that wait for their last parts, and since when.
+        self._waiting: list[tuple[Delivery, float]] = []
+        #: A clock that runs only while parts can arrive.
+        self._now = 0.0
+        #: When the last part of any update arrived, by the clock ``_now``.
+        self._quiet_since = 0.0
+        #: The real time of the last request for updates.
+        self._asked_at = time.monotonic()
+
+    def next(self, updates: Consumer) -> Delivery | Part | None:
+        """Returns the next complete update, or a part that the caller must pass to ``keep``;
+        None if neither has arrived. The caller must hold the lock ``changed``.
+
+        If parts of an update are still missing, later updates that are complete are returned first.
+        """
+        waiting = deque(self._waiting)
+        self._waiting = []
+        while True:
+            if waiting:
+                delivery = self._see(*waiting.popleft(), updates)
+            elif (update := updates.take()) is not None:
+                delivery = self._see(update, self._now, updates)
+            else:
+                part = self.consumer.take()
+                return None if part is None else Part(part)
+            if delivery is not None:
+                self._waiting += waiting
+                return delivery
+
+    def _see(self, update: Delivery, since: float, updates: Consumer) -> Delivery | None:
+        """Returns the update to hand over now; None if it must wait."""
+        if _parts_of(update.envelope) is None:
+            return update
+        key = _key(update.envelope)
+        transfer = self._transfers.get(key)
+        if not updates.holds(update):
+            return None  # the broker will deliver the update again
+        if self._settled.get(key):
+            updates.ack(update)
+        elif transfer is not None and transfer.notices:
+            transfer.notices.append(update)
+        elif (whole := self._whole(update, since)) is not None:
+            return whole
+        else:
+            self._waiting.append((update, since))
+        return None
+
+    def keep(self, part: Delivery) -> None:
+        """Store a part until its update is complete. Raises: CannotKeep if the disk is full."""
+        self._quiet_since = self._now
+        parts = Parts.of(part.envelope.headers)
+        key = _key(part.envelope)
+        if parts is None or part.envelope.type != PART or key in self._settled:
+            self.consumer.ack(part)
+            return
+        transfer = self._transfers.get(key) or self._begin(key, parts)
+        transfer.at = self._now
+        transfer.parts.append(dataclasses.replace(part, envelope=_KEPT))
+        if not transfer.notices and parts.size <= self.largest:
+            transfer.gathered.add(part.envelope)
+
+    def ack(self, transfer: Transfer, updates: Consumer) -> None:
+        """Ack an update that the caller has finished: first its notice, then its parts."""
+        for notice in transfer.notices:
+            updates.ack(notice)
+        self._settle(transfer)
+
+    def _settle(self, transfer: Transfer) -> None:
+        transfer.gathered.drop()
+        self._transfers.pop(transfer.key, None)
+        self._settled[transfer.key] = bool(transfer.notices)
+        if len(self._settled) > _REMEMBERED:
+            self._settled.popitem(last=False)
+        for part in transfer.parts:
+            self.consumer.ack(part)
+
+    def tidy(self) -> None:
+        """Drop incomplete updates whose senders have stopped. Call this with every request."""
+        at = time.monotonic()
+        if self.consumer.listens:
+            self._now += min(at - self._asked_at, _LONGEST_STEP_S)
+        self._asked_at = at
+        for transfer in [*self._transfers.values()]:
+            if not transfer.notices and self._now - transfer.at > FORGOTTEN_S:
+                self._forget(transfer)
+
+    def close(self) -> None:
+        """Free the memory or the files of all incomplete updates."""
+        for transfer in self._transfers.values():
+            transfer.gathered.drop()
+
+    def _begin(self, key: _Key, parts: Parts) -> Transfer:
+        if len(self._transfers) >= _open_files()[0] // 2:
+            without = [t for t in self._transfers.values() if not t.notices]
+            if without:
+                # There are too many incomplete updates: forget one of the user who has the most of
+                # them. So no user can displace the updates of others.
+                of_each = Counter(t.key[0] for t in without)
+                self._forget(min(without, key=lambda t: (-of_each[t.key[0]], t.at)))
+        in_file = partial(InFile, folder=self._folder)
+        return self._transfers.setdefault(key, Transfer(key, ReceivedParts(parts, in_file)))
+
+    def _forget(self, transfer: Transfer) -> None:
+        size = human_bytes(transfer.gathered.parts.size)
+        _log.info(
+            f"an update of {size} arrived only in part. Its sender has stopped sending it, or too "
+            "many updates were incomplete at the same time"
+        )
+        self._settle(transfer)
+
+    def _whole(self, notice: Delivery, since: float) -> Delivery | None:
+        """Returns the update, or a marker if parts are lost; None while parts may still arrive."""
+        envelope = notice.envelope
+        key = _key(notice.envelope)
+        parts = _parts_of(envelope)
+        assert parts is not None
+        transfer = self._transfers.get(key)
+        if parts.size > self.largest:
+            # The hash of a message that was too large identifies the message. This message's bytes
+            # were not kept, so use the hash of its name instead.
+            name = hashlib.sha256("/".join(key).encode()).hexdigest()
+            envelope = dataclasses.replace(envelope, content=b"", too_large=name)
+        elif transfer is not None and transfer.gathered.complete:
+            envelope = joined(envelope, transfer.gathered.take())
+        elif key in self._settled or self._now - max(since, self._quiet_since) > MISSING_S:
+            envelope = dataclasses.replace(envelope, incomplete=True)
+        else:
+            return None
+        transfer = transfer or self._begin(key, parts)
+        transfer.notices.append(notice)
+        return dataclasses.replace(notice, envelope=envelope, receipt=transfer)
+
+
+def _open_files() -> list[int]:
+    """Returns the present and the highest limit of this process, each at most ``_OPEN_FILES``."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return [limit if 0 <= limit < _OPEN_FILES else _OPEN_FILES for limit in limits]
+
+
+def _allow_open_files() -> None:
+    present, highest = _open_files()
+    if present < highest:
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (highest, hard))
+
+
+def _parts_of(envelope: Envelope) -> Parts | None:
+    return None if envelope.too_large else Parts.of(envelope.headers)
+
+
+def _key(envelope: Envelope) -> _Key:
+    return envelope.user_id or "", str(envelope.headers.get("parts", ""))

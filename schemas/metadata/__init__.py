@@ -1,0 +1,1 @@
+"""Descriptions of a task's data, which contain no examples."""

@@ -1,0 +1,56 @@
+"""How a site's own names, codes and units become those of a study. It never leaves the site."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+from pydantic import BaseModel, FiniteFloat
+
+from fluffle.schemas.table_base import Positive
+
+
+class ColumnMapping(BaseModel, frozen=True, extra="forbid", coerce_numbers_to_str=True):
+    """Where a site's table has one of the study's columns."""
+
+    #: The column's name at the site. Default: the study's.
+    name: str | None = None
+    #: The study's category for each of the site's codes.
+    codes: dict[str, str] = {}
+    #: Further cells that count as empty.
+    missing: tuple[str, ...] = ()
+    #: Numbers are converted in this order.
+    subtract: FiniteFloat = 0.0
+    multiply_by: Positive = 1.0
+    divide_by: Positive = 1.0
+    #: Whether the site lacks the column, so that all cells are empty.
+    absent: bool = False
+    #: For files that no table lists: where they are in the data, as in "scans/{patient}.nii.gz".
+    path: str | None = None
+
+    @property
+    def converts(self) -> bool:
+        """Whether the site states a conversion of numbers."""
+        return (self.subtract, self.multiply_by, self.divide_by) != (0, 1, 1)
+
+
+class TableMapping(BaseModel, frozen=True, extra="forbid"):
+    """A site's ``mapping.toml``."""
+
+    #: By the study's name of the column.
+    columns: dict[str, ColumnMapping] = {}
+    #: In a study with files: the table's path in the data. Default: their only table.
+    table: str | None = None
+    #: As the arguments of ``read_csv``.
+    delimiter: str | None = None
+    decimal: Literal[".", ","] | None = None
+    encoding: str | None = None
+    sheet: str | None = None
+
+    def of(self, column: str) -> ColumnMapping:
+        """Returns the entry for one of the study's columns."""
+        return self.columns.get(column, ColumnMapping())
+
+    def own_names(self, columns: Iterable[str]) -> list[str]:
+        """Returns the site's names for those of the study's columns that it has."""
+        return [self.of(name).name or name for name in columns if not self.of(name).absent]

@@ -1,0 +1,1 @@
+"""How metrics are named and compared."""

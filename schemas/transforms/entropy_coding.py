@@ -1,0 +1,87 @@
+"""Packs the levels of a tensor (``quantisation_grid``) with Zstandard, without loss.
+
+Zstandard spends at least one bit on each byte, and most levels are 0 or ±1. So a piece is written
+as these sections, of which each is compressed with its own statistics::
+
+    exponents     a byte for each row and column
+    not zero      a bit for each level
+    negative      a bit for each level that is not 0
+    large         a bit for each level that is not 0: whether it is beyond ±1
+    magnitudes    the low bytes of the large levels, and then their high bytes
+
+The length of each section follows from the tensor's shape and the sections before it. The reader
+unpacks no more than this, whatever the bytes claim.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+import zstandard
+from numpy.typing import NDArray
+
+from fluffle.schemas.tensors import Array, raw
+from fluffle.schemas.transforms.quantisation_grid import Exponents, Levels, Piece, pieces
+
+_WINDOW_LOG = 17
+#: Repetitions among levels are chance, and cost more than they save. So hardly any are looked for.
+_PARAMETERS = zstandard.ZstdCompressionParameters(
+    strategy=zstandard.STRATEGY_FAST, window_log=_WINDOW_LOG, hash_log=6, min_match=7
+)
+
+
+def pack(rounded: Iterable[tuple[Exponents, Levels]]) -> NDArray[np.uint8]:
+    """Returns the bytes for the exponents and levels of a tensor's pieces."""
+    stream = zstandard.ZstdCompressor(compression_params=_PARAMETERS).compressobj()
+    packed = bytearray()
+    for exponents, levels in rounded:
+        for section in (exponents, *_sections(levels)):
+            packed += stream.compress(section.tobytes())
+            packed += stream.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
+    packed += stream.flush()
+    return np.frombuffer(packed, np.uint8)
+
+
+def unpack(packed: Array, shape: tuple[int, ...]) -> Iterator[tuple[Piece, Exponents, Levels]]:
+    """Reverse ``pack``. Raises: ValueError if these are not the bytes of such a tensor."""
+    stream = zstandard.ZstdDecompressor(max_window_size=2**_WINDOW_LOG).stream_reader(raw(packed))
+
+    def read(count: int) -> NDArray[np.uint8]:
+        section = stream.read(count)
+        if len(section) < count:
+            raise ValueError("a packed tensor has too few values")
+        return np.frombuffer(section, np.uint8)
+
+    def read_bits(count: int) -> NDArray[np.bool_]:
+        return np.unpackbits(read(-(-count // 8)), count=count).view(np.bool_)
+
+    try:
+        for piece in pieces(shape):
+            exponents = read(piece.rows + piece.columns).view(np.int8)
+            levels = np.zeros(piece.rows * piece.columns, np.int16)
+            places = np.flatnonzero(read_bits(len(levels)))
+            values = 1 - 2 * read_bits(len(places)).astype(np.int16)
+            large = np.flatnonzero(read_bits(len(places)))
+            low = read(len(large)).astype(np.int16)
+            high = read(len(large)).astype(np.int16)
+            values[large] *= low | (high << 8)
+            levels[places] = values
+            yield piece, exponents, levels
+        if stream.read(1):
+            raise ValueError("a packed tensor has too many values")
+    except zstandard.ZstdError as error:
+        raise ValueError(f"a packed tensor is damaged ({error})") from None
+
+
+def _sections(levels: Levels) -> Iterator[NDArray[np.uint8]]:
+    is_set = levels != 0
+    values = levels.compress(is_set)
+    magnitudes = np.abs(values).view(np.uint16)
+    is_large = magnitudes > 1
+    large = magnitudes.compress(is_large)
+    yield np.packbits(is_set)
+    yield np.packbits(values < 0)
+    yield np.packbits(is_large)
+    yield large.astype(np.uint8)
+    yield (large >> 8).astype(np.uint8)

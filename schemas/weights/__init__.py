@@ -1,0 +1,1 @@
+"""The forms in which models, extras and clients' states travel."""

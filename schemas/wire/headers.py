@@ -1,0 +1,60 @@
+"""The headers that add to the body of a run's message.
+
+Every release refuses unknown fields in a body, and ignores unknown headers. So what an earlier
+release may skip travels here. A header has at most 512 characters. ``task_headers``,
+``verdict_headers`` and ``protection`` write whole groups of headers. ``decoded_headers`` has types
+for receivers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fluffle.schemas.wire.auc_bins import AUC_BINS, AucBins
+from fluffle.schemas.wire.field_types import Strict
+
+# ---- of a model
+
+#: The largest allowed staleness, if there is a limit.
+MAX_STALENESS = "max_staleness"
+#: The aggregator takes the metrics of sites.
+TAKES_SITE_METRICS = "takes_site_metrics"
+#: The version with which a restarted aggregator began. Newer ones of its predecessors are lost.
+RESUMED_FROM = "resumed_from"
+#: This last version will come again, with ``BEST_VERSION``.
+BEST_FOLLOWS = "best_follows"
+#: The number of the best version. Unless it is the last one, its tensors come with this prefix.
+BEST_VERSION = "best_version"
+BEST_TENSORS = f"{BEST_VERSION}/"
+#: The leader keeps the states of pooled clients (``client_states.StateOffer``).
+STATE_OFFER = "state_offer"
+
+# ---- of an update
+
+#: Its ``OptionalFacts``, as JSON.
+FACTS = "facts"
+#: An approval or a privacy budget limits how many more updates the site may send.
+RATIONED = "rationed"
+#: The evaluations that the site has approved are used up.
+NO_EVALUATIONS = "no_evaluations"
+#: The worker would have set the fact ``lost_state``. Workers before 0.7.0 do not know this fact.
+CHECKS_STATE = "checks_state"
+
+# ---- of an evaluation
+
+#: The fields that travel as JSON, each in a header of its name. A site's audit log shows them.
+EVALUATION_FIELDS: Mapping[str, type[Strict]] = {AUC_BINS: AucBins}
+
+# ---- of an event
+
+#: The device on which a worker trains.
+TRAINED_ON = "trained_on"
+#: The ``Progress`` of a download or an upload.
+TRANSFER = "transfer"
+#: With "training": its ``Stillness``.
+STILL = "still"
+#: With "joined": the site checks the run's task.
+CHECKS_TASK = "checks_task"
+#: With "joined": the newest version after ``RESUMED_FROM`` that the site had received. The site's
+#: answers repeat it, because an event may be lost.
+LOST_VERSION = "lost_version"

@@ -1,0 +1,103 @@
+"""The facts of an update: all that it reports besides its tensors.
+
+The message ``ClientUpdate``, the coordinator's ``UpdateRecord`` and the ledger take their fields
+from here. To add a fact, add a field to ``OptionalFacts``, and set it where the update is made.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Literal
+
+from pydantic import ConfigDict, Field, ValidationError
+
+from fluffle.schemas.table_base import NonNegative
+from fluffle.schemas.wire.field_types import (
+    Bytes,
+    Count,
+    ExampleCount,
+    Metrics,
+    Name,
+    Seconds,
+    Strict,
+)
+
+
+class Origin(Strict):
+    """Which training an update or a failure comes from. ``update_id`` is the turn's id.
+
+    A site has no turns. Its ``update_id`` is ``resident_update_id``. Its ``turn`` is the number of
+    the version's attempt, counted from 1.
+    """
+
+    update_id: Name
+    client: Name
+    turn: Count
+    base_version: Count
+    worker: Name
+
+
+class Measurements(Strict):
+    """What every update reports about its training. These fields are in the message's body, and
+    columns of the ledger. Earlier releases refuse further fields.
+    """
+
+    examples: ExampleCount
+    metrics: Metrics = Field(default_factory=dict)
+    #: How long the training took.
+    train_s: Seconds = 0.0
+    #: The time since the same slot finished its last turn, including the wait for the present turn.
+    slot_s: Seconds = 0.0
+    #: The bytes of global models that this worker has received since its last update.
+    received_bytes: Bytes = 0
+
+
+class OptionalFacts(Strict):
+    """What an update may report. Each field has the default None.
+
+    These facts travel in a header, which earlier releases ignore. The ledger stores them as JSON,
+    and ``Run.updates`` has a column for each. No decision may depend on them, because workers of
+    earlier releases do not send them, and kept updates do not have them.
+    """
+
+    #: How many epochs a simulated straggler has trained, if fewer than the plan asks for.
+    straggler_epochs: Count | None = None
+    #: The run's time when the update was accepted. The aggregator sets it, and only for a strategy
+    #: whose methods have the argument ``now``. So this fact is always there when it is needed.
+    arrived_s: NonNegative | None = None
+    #: The training began without the client's state. The aggregator sets "perhaps" for a worker
+    #: before 0.7.0, if another worker had made this state.
+    lost_state: Literal["certainly", "perhaps"] | None = None
+
+    def optional_facts(self) -> dict[str, Any]:
+        """Returns the optional facts that have a value, by name."""
+        values = self.__dict__
+        return {name: values[name] for name in OPTIONAL if values[name] is not None}
+
+
+class UpdateFacts(OptionalFacts, Measurements, Origin):
+    """All facts of an update."""
+
+
+OPTIONAL = tuple(OptionalFacts.model_fields)
+
+
+class _FromAnyRelease(OptionalFacts):
+    model_config = ConfigDict(extra="ignore")
+
+
+def to_json(facts: dict[str, Any]) -> str:
+    """Returns optional facts as the text of a header or of a cell in the ledger."""
+    return json.dumps(facts, separators=(",", ":"))
+
+
+def from_json(text: object) -> dict[str, Any]:
+    """Returns the optional facts in a text of ``to_json``. Facts of later releases are left out. An
+    invalid text has no facts, because an update can count without them.
+    """
+    if not isinstance(text, str):
+        return {}
+    try:
+        return _FromAnyRelease.model_validate_json(text).optional_facts()
+    except ValidationError:
+        return {}

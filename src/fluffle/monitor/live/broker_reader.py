@@ -1,0 +1,202 @@
+"""A view of a federation on RabbitMQ: what its aggregator publishes, and its queues.
+
+The view only reads: it declares, consumes and sends nothing. If the broker is not reachable, the
+view reports this and keeps trying to connect.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from functools import partial
+from typing import Any
+
+from pika.adapters.blocking_connection import BlockingChannel
+from pika.exceptions import ChannelClosedByBroker
+from pika.spec import Basic, BasicProperties
+
+from fluffle.broker import AccessRefused
+from fluffle.broker.admin.permissions import WATCHED
+from fluffle.broker.admin.session import Session, open_session
+from fluffle.broker.rabbitmq.amqp.broker_url import alternatives, parameters_of
+from fluffle.broker.rabbitmq.amqp.oauth_token import is_over
+from fluffle.broker.rabbitmq.amqp.pika_internals import server_properties
+from fluffle.broker.topology import Topology
+from fluffle.monitor.live.run_snapshot import curves_of, for_page
+from fluffle.schemas import UserError
+from fluffle.schemas.wire.run_status import RunStatus, glimpse_of
+
+#: The time between two looks at the queues, and between two attempts to connect.
+_LOOK_S = 2.0
+_AGAIN_S = 3.0
+#: The pause after a refusal, because each refusal adds a line to the broker's log.
+_REFUSED_S = 30.0
+#: How soon the thread notices that it should end.
+_NOTICE_S = 0.5
+#: The stream delivers its old messages within this time. Later messages are new.
+_OLD_S = 2.0
+#: The most points of a curve. If there are more, every second point is dropped.
+_MAX_POINTS = 10_000
+
+
+class Onlooker:
+    """Reads one federation's state in its own thread. Any thread may call ``look``."""
+
+    def __init__(self, url: str, federation: str = "fluffle") -> None:
+        """Raises: UserError if the URL or the federation's name is invalid."""
+        self._names = Topology(federation)
+        #: The federation's name on the page.
+        self.label = f"federation {federation}"
+        self._url = url
+        for one in alternatives(url):
+            parameters_of(one)
+        self._lock = threading.Lock()
+        self._stop = threading.Event()
+        self._broker: dict[str, Any] = {"state": "connecting", "why": "", "version": "", "user": ""}
+        self._depths: dict[str, dict[str, int]] = {}
+        self._unseen: dict[str, str] = {}
+        self._glimpse: RunStatus | None = None
+        self._heard_at = 0.0
+        self._points: dict[int, tuple[float, dict[str, Any]]] = {}
+        self._thread = threading.Thread(target=self._follow, name="onlooker", daemon=True)
+
+    def start(self) -> None:
+        """Begin to read the federation's state."""
+        self._thread.start()
+
+    def end(self) -> None:
+        """Stop reading the federation's state."""
+        self._stop.set()
+        self._thread.join(10.0)
+
+    def look(self) -> dict[str, Any]:
+        """Returns the federation's last state, in the form for the page."""
+        with self._lock:
+            live = self._glimpse
+            found: dict[str, Any] = {
+                "kind": "federation",
+                "label": self.label,
+                "name": self.label,
+                "broker": {**self._broker, "unseen": self._missing()},
+                "depths": dict(self._depths),
+                "live": None,
+                "status": "",
+                "version": -1,
+                "of_versions": 0,
+                "run_id": "",
+                "curves": curves_of(self._points, live.best_by if live else None),
+                "run_started": 0.0,
+            }
+            if live is not None:
+                found |= {
+                    "live": for_page(live, shift_s=self._heard_at - live.at),
+                    "status": live.ended or "running",
+                    "version": live.version,
+                    "of_versions": live.of_versions,
+                    "run_id": live.run_id,
+                }
+            return found
+
+    def _missing(self) -> list[str]:
+        """Returns a line of text for each thing that this user cannot see."""
+        absent = {name for name, why in self._unseen.items() if why.startswith("NOT_FOUND")}
+        if absent >= {*WATCHED}:
+            return ["no aggregator has led this federation yet"]
+        lines = [f"{name}: {why}" for name, why in self._unseen.items() if name not in absent]
+        if "status" in absent:
+            lines.append(
+                "the aggregator runs an older release of Fluffle, so only its queues are visible"
+            )
+        return lines
+
+    # ---- the thread
+
+    def _follow(self) -> None:
+        while not self._stop.is_set():
+            pause = _AGAIN_S
+            try:
+                with open_session(self._url, self._names, "onlooker") as session:
+                    self._watch(session)
+            except AccessRefused as error:
+                self._say("refused", str(error))
+                pause = _REFUSED_S
+            except UserError as error:
+                self._say("away", str(error))
+            self._stop.wait(pause)
+
+    def _watch(self, session: Session) -> None:
+        properties = server_properties(session.connection)
+        self._say("there", "", str(properties.get("version", "?")), session.user)
+        reads = self._subscribe(session)
+        over = False  # if True, the loop reconnects with the newest token
+        while not self._stop.is_set() and not over:
+            for name in WATCHED:
+                why = session.ask(partial(self._count, name))
+                over = over or is_over(why)
+                self._see(name, why)
+            if not reads.is_open:
+                reads = self._subscribe(session)
+            until = time.monotonic() + _LOOK_S
+            while (left := until - time.monotonic()) > 0 and not self._stop.is_set():
+                session.connection.process_data_events(time_limit=min(left, _NOTICE_S))
+        session.connection.close()  # closing only the stream's channel would raise an error
+
+    def _count(self, name: str, channel: BlockingChannel) -> None:
+        queue = f"{self._names.federation}.{name}"
+        found = channel.queue_declare(queue, passive=True).method
+        with self._lock:
+            self._depths[name] = {"ready": found.message_count, "consumers": found.consumer_count}
+
+    def _subscribe(self, session: Session) -> BlockingChannel:
+        """Subscribe to the status stream from its start, so that curves show earlier minutes."""
+        channel = session.connection.channel()
+        began = time.monotonic()
+        channel.add_on_cancel_callback(lambda _frame: channel.close())  # the stream was deleted
+
+        def on_message(
+            channel: BlockingChannel, method: Basic.Deliver, _: BasicProperties, body: bytes
+        ) -> None:
+            channel.basic_ack(method.delivery_tag)
+            self._show(glimpse_of(body), time.monotonic() - began > _OLD_S)
+
+        board = self._names.status.name
+        try:
+            channel.queue_declare(board, passive=True)
+            channel.basic_qos(prefetch_count=100)
+            channel.basic_consume(board, on_message, arguments={"x-stream-offset": "first"})
+        except ChannelClosedByBroker as error:
+            self._see("status", str(error.reply_text))
+        else:
+            self._see("status", None)
+        return channel
+
+    def _show(self, glimpse: RunStatus | None, is_new: bool) -> None:
+        if glimpse is None:
+            return
+        with self._lock:
+            if self._glimpse is not None and glimpse.run_id != self._glimpse.run_id:
+                self._points.clear()
+            self._glimpse = glimpse
+            self._heard_at = time.time() if is_new else min(glimpse.at, time.time())
+            version = glimpse.evaluated_version
+            if version is not None:
+                if len(self._points) >= _MAX_POINTS:
+                    self._points = dict([*self._points.items()][::2])
+                # The last version is evaluated again, on test examples.
+                first, _ = self._points.get(version, (glimpse.elapsed_s, {}))
+                self._points[version] = first, dict(glimpse.metrics)
+
+    def _see(self, name: str, refusal: str | None) -> None:
+        with self._lock:
+            if refusal is None:
+                self._unseen.pop(name, None)
+            else:
+                self._depths.pop(name, None)
+                self._unseen[name] = refusal
+
+    def _say(self, state: str, why: str, version: str = "", user: str = "") -> None:
+        with self._lock:
+            self._broker = {"state": state, "why": why, "version": version, "user": user}
+            if state != "there":
+                self._depths.clear()
+                self._unseen.clear()

@@ -1,0 +1,347 @@
+"""Reads one run for the live page, as one object of limited size.
+
+Each time, only new records are read, so the cost does not grow with the run. This module writes
+nothing and reads no weights.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from heapq import nlargest
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from fluffle.aggregator.ledger import view
+from fluffle.aggregator.ledger.corruption_checks import STUMBLES
+from fluffle.aggregator.ledger.experiment_record import trained_on
+from fluffle.aggregator.ledger.facts.sites import Site, results_since
+from fluffle.aggregator.ledger.facts.totals import UpdateSums
+from fluffle.aggregator.ledger.reader import LEDGER, LedgerReader, NoRun
+from fluffle.base.errors import describe
+from fluffle.config.differences import shortened
+from fluffle.monitor.live.timeline import timeline_of
+from fluffle.monitor.stall_diagnosis import why_it_waits
+from fluffle.monitor.throughput import ends_by_time, expected_end
+from fluffle.schemas import UserError
+from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.metrics.client_spread import CLIENT
+from fluffle.schemas.metrics.criterion import Criterion
+from fluffle.schemas.wire.rejection_reasons import REASONS as MEANINGS
+from fluffle.schemas.wire.run_status import LIVE, MAX_BYTES, RunStatus, glimpse_of
+
+_log = logging.getLogger(__name__)
+
+#: For one object: the maximum numbers of points in a curve, metrics, metrics of a site, table
+#: rows, bars and reasons.
+POINTS = 240
+METRICS = 4
+SITE_METRICS = 2
+ROWS = 20
+BARS = 20
+REASONS = 12
+#: The maximum length of a name and of a sentence.
+_NAME = 80
+_TEXT = 240
+#: The maximum number of workers that are listed separately. The workers' names come from messages.
+_MAX_WORKERS = 10_000
+#: The columns of the table of recent updates, and their names on the page.
+_RECENT = {
+    "client": "client",
+    "worker": "worker",
+    "base_version": "base",
+    "version": "version",
+    "staleness": "staleness",
+    "examples": "examples",
+    "train_s": "train_s",
+}
+#: The facts about a run that are passed to the page unchanged.
+_AS_THEY_ARE = (
+    "run_id",
+    "virtual",
+    "status",
+    "version",
+    "epoch",
+    "elapsed_s",
+    "made_at",
+    "pace_s",
+    "buffered",
+    "closed_by",
+    "counted",
+    "duplicates",
+    "dropouts",
+    "failures",
+    "train_fraction",
+    "bytes_up",
+    "bytes_down",
+)
+
+
+class RunReading:
+    """Reads the state of one run from its folder, again and again. Not thread-safe."""
+
+    def __init__(self, folder: Path, label: str) -> None:
+        """``label``: the run's name on the page."""
+        self.label = label
+        self._folder = folder
+        self._facts: view.Facts | None = None
+        self._workers: dict[str, view.Work] = {}
+        #: Version -> (seconds into the run, metrics) of its newest evaluation.
+        self._evaluated: dict[int, tuple[float, dict[str, Any]]] = {}
+        #: The same for each site that has a row, and the curves that are made from it.
+        self._at_sites: dict[str, dict[int, tuple[float, dict[str, Any]]]] = {}
+        self._site_curves: dict[str, list[dict[str, Any]]] = {}
+        self._seen: tuple[int, ...] = ()
+        self._now: dict[str, Any] | None = None
+
+    def look(self) -> dict[str, Any] | None:
+        """Returns the run's current state, or None before there is a readable run.
+
+        If the ledger cannot be read now, for example while it is moved, the last state stays.
+        """
+        seen = self._signature()
+        if seen and seen != self._seen:
+            try:
+                with view.opened(self._folder) as ledger:
+                    self._now = self._read(ledger)
+                self._seen = seen
+            except NoRun:
+                pass  # the run does not exist yet, or its folder was moved
+            except (UserError, *STUMBLES) as error:  # the page still shows the other runs
+                self._seen = seen
+                _log.warning("%s cannot be shown: %s", self._folder, describe(error, _TEXT))
+        if self._now is None:
+            return None
+        status = view.status_of(self._folder, self._now["status"])
+        live = glimpse_in(self._folder, self._now["run_id"]) if status == "running" else None
+        return {
+            **self._now,
+            "status": status,
+            "live": live and for_page(live),
+            "trained_on": [_cut(device, _TEXT) for device in trained_on(self._folder)],
+            "workers": self._worker_rows(live),
+            "sites": self._site_rows(live),
+        }
+
+    def _signature(self) -> tuple[int, ...]:
+        """Returns values that change whenever the ledger changes."""
+        found: list[int] = []
+        for name in (LEDGER, f"{LEDGER}-wal"):
+            with suppress(OSError):
+                stat = (self._folder / name).stat()
+                found += [stat.st_mtime_ns, stat.st_size]
+        return tuple(found)
+
+    def _read(self, ledger: LedgerReader) -> dict[str, Any]:
+        before = self._facts
+        now = view.facts(ledger, self._facts)
+        if before is not None and before.run_id != now.run_id:  # the folder has another run now
+            before = None
+            self._workers = {}
+            self._evaluated = {}
+            self._at_sites = {}
+        work = view.work_since(ledger, before)
+        evaluated = view.evaluations_since(ledger, before)
+        for name, more in work.items():
+            if name in self._workers or len(self._workers) < _MAX_WORKERS:
+                worker = self._workers.setdefault(name, view.Work())
+                worker.updates += more.updates
+                worker.train_s += more.train_s
+                worker.made_at = more.made_at or worker.made_at
+                worker.version = more.version or worker.version
+        self._evaluated |= evaluated
+        self._facts = now
+        self._site_curves = {site.name: self._curves_of(site, ledger) for site in self._sites()}
+        reasons = [*now.rejected.items()]  # the most frequent come first
+        settings = now.experiment
+        left = max(0, expected_end(settings.experiment, now.version, now.elapsed_s) - now.version)
+        by_time = ends_by_time(settings.experiment, now.version, now.elapsed_s)
+        timeline = timeline_of(ledger, now)
+        for client in timeline["clients"]:
+            client["name"] = _cut(client["name"])
+        found = {
+            **{name: getattr(now, name) for name in _AS_THEY_ARE},
+            "label": self.label,
+            "name": settings.experiment.name,
+            "strategy": settings.aggregation.strategy,
+            "task": settings.task.name,
+            "mode": settings.participation.mode,
+            "detail": _cut(now.detail, _TEXT),
+            "of_versions": settings.experiment.versions,
+            **({"of_minutes": settings.experiment.max_minutes} if by_time else {}),
+            "changed_at": max(self._signature()[::2], default=0) / 1e9,
+            "run_started": float(now.run_started),
+            "left_s": None if now.pace_s is None else now.pace_s * left,
+            "clients": settings.task.clients,
+            "concurrency": settings.participation.concurrency,
+            "trigger": settings.aggregation.trigger,
+            "quorum": settings.quorum,
+            "rejected": [[_cut(why, _TEXT), times] for why, times in reasons[:REASONS]],
+            "meanings": {why: MEANINGS[why] for why, _ in reasons[:REASONS] if why in MEANINGS},
+            "rejected_more": sum(times for _, times in reasons[REASONS:]),
+            "staleness": _bars(now.by_staleness),
+            "mean_staleness": _mean(now.by_staleness),
+            "curves": curves_of(self._evaluated, settings.experiment.best_by),
+            "timeline": timeline,
+            "recent": [
+                {
+                    name: _cut(value) if isinstance(value, str) else _finite(value)
+                    for name, value in zip(_RECENT.values(), row, strict=True)
+                }
+                for row in view.updates(ledger, [*_RECENT], "newest", ROWS)
+            ],
+            "workers_more": max(0, len(self._workers) - ROWS),
+            "sites_more": max(0, len(now.sites) - ROWS),
+            "failed": [
+                [_cut(client), _cut(worker), _cut(reason, _TEXT), at]
+                for client, worker, reason, at in view.newest_failures(ledger, 5)
+            ],
+        }
+        return {name: _finite(value) for name, value in found.items()}
+
+    def _worker_rows(self, live: RunStatus | None) -> list[dict[str, Any]]:
+        """Returns the workers with the newest sign of life: a message or a counted update."""
+        sites = {site.name for site in self._facts.sites} if self._facts else set()
+        said = live.present if live else ()
+        here = {one.name: one for one in said if one.name not in sites}
+        heard = {name: worker.made_at or 0.0 for name, worker in self._workers.items()}
+        for name, present in here.items():
+            heard[name] = max(heard.get(name, 0.0), present.heard_at)
+        newest = nlargest(ROWS, heard.items(), key=itemgetter(1))
+        rows = []
+        for name, seen_at in newest:
+            worker = self._workers.get(name, view.Work())
+            one = here.get(name)
+            mean = worker.train_s / worker.updates if worker.updates else None
+            rows.append(
+                {
+                    "name": _cut(name),
+                    "updates": worker.updates,
+                    "seen_at": seen_at or None,
+                    "train_s": mean,
+                    "version": worker.version,
+                    "slots": one.slots if one else None,
+                    "trained_on": _cut(one.trained_on, _TEXT) if one else "",
+                }
+            )
+        return rows
+
+    def _sites(self) -> list[Site]:
+        """Returns the sites that have a row. Those that are far from the others come first."""
+        sites = self._facts.sites if self._facts else []
+        return sorted(sites, key=lambda site: not site.far)[:ROWS]
+
+    def _curves_of(self, site: Site, ledger: LedgerReader) -> list[dict[str, Any]]:
+        known = self._at_sites.setdefault(site.name, {})
+        known |= results_since(ledger, site.name, max(known, default=0))
+        return curves_of(known, ledger.best_by)[:SITE_METRICS]
+
+    def _site_rows(self, live: RunStatus | None) -> list[dict[str, Any]]:
+        heard = {one.name: one.heard_at for one in live.present} if live else {}
+        return [
+            {
+                "name": _cut(site.label),
+                "version": site.version,
+                "counted": site.counted,
+                "failed": site.failed,
+                "rejected": site.rejected,
+                "seen_at": max(site.seen_at or 0.0, heard.get(site.name, 0.0)) or None,
+                "evaluated_version": site.evaluated_version,
+                "held_out": site.held_out,
+                "far": site.far,
+                "curves": self._site_curves.get(site.name, []),
+            }
+            for site in self._sites()
+        ]
+
+
+def glimpse_in(folder: Path, run_id: str) -> RunStatus | None:
+    """Returns the last state that the leader wrote into the run folder; None if there is none."""
+    try:
+        with (folder / LIVE).open("rb") as file:
+            live = glimpse_of(file.read(MAX_BYTES + 1))
+    except OSError:
+        return None
+    return live if live is not None and live.run_id == run_id else None
+
+
+def for_page(live: RunStatus, shift_s: float = 0.0) -> dict[str, Any]:
+    """Returns the last state of the run that the leader has published, in the form for the page.
+    shift_s: how far the leader's clock is behind this machine's.
+    """
+    return {
+        **live.model_dump(exclude={"turns", "present"}),
+        "at": live.at + shift_s,
+        "waits": why_it_waits(live),
+        "transfers": [[_cut(name), _cut(text, _TEXT)] for name, text in live.transfers.items()],
+        "turns": [[_cut(t.client), t.version, t.for_s, _cut(t.worker or "")] for t in live.turns],
+        "present": [
+            [_cut(one.name), one.slots, one.heard_at + shift_s, _cut(one.trained_on, _TEXT)]
+            for one in live.present
+        ],
+    }
+
+
+def curves_of(
+    evaluated: Mapping[int, tuple[float, Mapping[str, Any]]], best_by: str | None = None
+) -> list[dict[str, Any]]:
+    """Returns a curve for each metric: ``points`` of (version, seconds into the run, value).
+
+    evaluated: version -> (seconds into the run, metrics). best_by: as in the experiment. The
+    metric that decides comes first.
+    """
+    order = sorted(evaluated.items())
+    names = dict.fromkeys(name for _, (_, metrics) in order[-1:] for name in metrics)
+    # Metrics that were measured during the whole run come first: those on validation examples.
+    usual = (f"{VALIDATION}accuracy", f"{VALIDATION}loss", "accuracy", "loss")
+    deciding = [part + name for part in (VALIDATION, "") for name in _deciding(best_by)]
+    first = [name for name in dict.fromkeys([*deciding, *usual]) if name in names]
+    others = [n for n in names if n not in first and not n.startswith(CLIENT)]
+    curves = []
+    for name in [*first, *others][:METRICS]:
+        points = [[v, at, metrics[name]] for v, (at, metrics) in order if name in metrics]
+        curves.append({"name": _cut(name), "points": [_finite(p) for p in _thinned(points)]})
+    return curves
+
+
+def _deciding(best_by: str | None) -> tuple[str, ...]:
+    try:
+        return Criterion.of(best_by).names if best_by else ()
+    except ValueError:  # the text has come from a broker, perhaps from a later release
+        return ()
+
+
+def _bars(by_staleness: Mapping[int, UpdateSums]) -> list[int]:
+    """Returns the number of updates by staleness. The last bar includes all larger values."""
+    bars = [0] * min(BARS, max(by_staleness, default=-1) + 1)
+    for staleness, found in by_staleness.items():
+        bars[min(staleness, BARS - 1)] += found.updates
+    return bars
+
+
+def _mean(by_staleness: Mapping[int, UpdateSums]) -> float | None:
+    updates = sum(found.updates for found in by_staleness.values())
+    total = sum(staleness * found.updates for staleness, found in by_staleness.items())
+    return total / updates if updates else None
+
+
+def _thinned(points: list[Any]) -> list[Any]:
+    """Returns at most ``POINTS`` of the points, evenly spaced, with the first and the last."""
+    if len(points) <= POINTS:
+        return points
+    last = len(points) - 1
+    return [points[round(i * last / (POINTS - 1))] for i in range(POINTS)]
+
+
+def _cut(text: str, most: int = _NAME) -> str:
+    return shortened(text, most)
+
+
+def _finite(value: Any) -> Any:
+    """Returns the value, or None for a number that JSON cannot represent."""
+    if isinstance(value, list):
+        return [_finite(one) for one in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value

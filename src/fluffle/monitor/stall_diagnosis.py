@@ -1,0 +1,149 @@
+"""Why a run does not progress, in one sentence, for ``fluffle status`` and the live page."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from fluffle.aggregator.coordinator.rejection_groups import REASONS
+from fluffle.base.durations import seconds_unit
+from fluffle.schemas.hang_timeout import DISPLAY_WARNING_S, hang_timeout_s
+from fluffle.schemas.wire.run_status import SITE_REPORTED_S, RunStatus
+
+#: If a disk has less free space than this, in bytes, the disk counts as full.
+_LEAST = 1024 * 1024
+#: Fewer failures or rejections than this explain nothing.
+_SEVERAL = 3
+#: From this share of its time on, a leader with waiting updates is the bottleneck.
+_BUSY = 0.7
+#: The reason to reject a message that an earlier run has left in the queue.
+_LEFTOVER = "unknown_run"
+STOPPED = (
+    "No aggregator leads this run. The last line of the aggregator's log names the reason. "
+    "Correct the cause, then start the aggregator again with the same command."
+)
+VANISHED = (
+    "No aggregator leads this run. The last one fell silent without ending, so its log may name no "
+    "reason: it was killed (kill -9, or full memory), its machine went down, or it hangs. If its "
+    "process is gone, start it again with the same command."
+)
+_REMEDIES = {
+    "fold": "adding up updates. Use a faster CPU, a simpler strategy, or fewer workers",
+    "commit": "storing versions. Use a faster disk, or a larger aggregation.quorum",
+    "publish": "publishing versions. Use a faster network, or a larger aggregation.quorum",
+}
+
+
+def why_no_room(free: int, needed: int) -> str:
+    """Returns what to do if the disk has no room for another version; "" if there is room.
+
+    free, needed: the free space and the size of a version, in bytes.
+    """
+    if free >= max(needed, _LEAST):
+        return ""
+    return (
+        "The disk of the run folder is full. Delete or move old run folders, but no file of this "
+        "run. If the aggregator has stopped, start it again with the same command."
+    )
+
+
+def why_nobody_leads(status: str, reported_at: float | None) -> str:
+    """Returns what to do if no aggregator leads an unfinished run; "" if an aggregator leads.
+
+    reported_at: the time of its leader's last report; None if there is none.
+    """
+    if status == "stopped":
+        return STOPPED
+    silent = reported_at is not None and time.time() - reported_at > DISPLAY_WARNING_S
+    return VANISHED if status == "running" and silent else ""
+
+
+def why_it_waits(live: RunStatus) -> str:
+    """Returns what the run waits for, and what the user can do; "" if the run makes progress.
+
+    live: the last state of the run that its leader has published.
+    """
+    if live.broker or live.ended or live.phase == "done":
+        return live.broker
+    if live.in_flight is None and live.phase == "initialising":
+        return (
+            "An evaluator must make the weights of version 0. If no evaluator runs, start fluffle "
+            "evaluator, or start the aggregator with --initial FILE."
+        )
+    if live.in_flight is None and not live.workers:
+        return "No site is connected and ready to train. The sites' logs say why."
+    trouble = _why_no_worker(live) or _why_failing(live) or _why_busy(live) or _why_silent(live)
+    return f"{trouble} {live.missing_sites}".strip()
+
+
+def _why_no_worker(live: RunStatus) -> str:
+    waiting = live.depths.get("assignments")
+    if live.in_flight and waiting is not None and waiting.consumers == 0:
+        return (
+            "No worker is connected, so no client trains. Start a worker with: fluffle worker. If "
+            "a worker has ended with exit code 137 or -9, this worker had no memory left: use "
+            "fewer --slots."
+        )
+    oldest = max((turn.for_s for turn in live.turns), default=0.0)
+    has_started = any(turn.worker for turn in live.turns)
+    if oldest > DISPLAY_WARNING_S and not live.virtual and not has_started:
+        return (
+            f"{live.in_flight} turns wait, but no worker has started any of them. The workers' "
+            "logs may name the reason."
+        )
+    return ""
+
+
+def _why_failing(live: RunStatus) -> str:
+    if live.failed_in_a_row < _SEVERAL:
+        return ""
+    return f"The last {live.failed_in_a_row} trainings have failed. The last reason: {live.failure}"
+
+
+def _why_busy(live: RunStatus) -> str:
+    updates = live.depths.get("updates")
+    share = min(1.0, sum(live.busy.values()))
+    if live.virtual or share < _BUSY or updates is None or not updates.ready:
+        return ""
+    remedy = _REMEDIES.get(max(live.busy, key=live.busy.__getitem__), "other work")
+    return (
+        f"The aggregator is the bottleneck: {updates.ready} updates wait, and it works "
+        f"{share:.0%} of the time, mostly on {remedy}."
+    )
+
+
+def _why_silent(live: RunStatus) -> str:
+    timeout_s = hang_timeout_s([live.longest_pause_s], DISPLAY_WARNING_S)
+    if live.in_flight is not None or live.pause_s < timeout_s:
+        return ""
+    if any(live.at - site.heard_at < SITE_REPORTED_S for site in live.present):
+        return ""  # a site is at work
+    by, unit = seconds_unit(live.pause_s)
+    return (
+        f"No site has answered for {live.pause_s / by:.0f} {unit}. The sites have stopped, cannot "
+        "reach the broker, or are still training. Their logs say which."
+    )
+
+
+def rejected_text(rejected: Mapping[str, int]) -> str:
+    """Returns the number of rejected messages, and of those that are normal in a run."""
+    harmless = {"late": "came too late", _LEFTOVER: "left over from another run"}
+    parts = [f"{rejected[why]} {words}" for why, words in harmless.items() if rejected.get(why)]
+    more = f" ({', '.join(parts)})" if parts else ""
+    return f"{sum(rejected.values())} rejected{more}"
+
+
+def why_rejected(counted: int, rejected: Mapping[str, int]) -> str:
+    """If several updates were rejected, and more than were counted, returns the most common
+    reason; otherwise "". Messages of other runs say nothing about this run.
+    """
+    rejected = {reason: times for reason, times in rejected.items() if reason != _LEFTOVER}
+    total = sum(rejected.values())
+    if total <= counted or total < _SEVERAL:
+        return ""
+    reason = max(rejected, key=rejected.__getitem__)
+    meaning = REASONS.get(reason, "unknown reason")
+    return (
+        f"{total} of {total + counted} updates were rejected. The most common reason is {reason}: "
+        f"{meaning}."
+    )

@@ -1,0 +1,1 @@
+"""What the organiser does around a run of sites: proposals, statistics and the study's table."""

@@ -1,0 +1,1 @@
+"""Asks the sites for statistics of their data, and combines the answers."""

@@ -1,0 +1,1 @@
+"""Makes studies of experiments and sweeps, and proposes them to the sites."""

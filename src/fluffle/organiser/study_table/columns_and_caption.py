@@ -1,0 +1,155 @@
+"""What a study's table contains for people and for programs, and its caption."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from fluffle.organiser.study_table.rows import Line, StudyResult
+from fluffle.tabular.rows import Row
+from fluffle.tabular.table import PrintedColumn, PrintedTable
+
+
+def metric_name(metric: str) -> str:
+    """Returns a metric's name as papers write it."""
+    return (
+        metric.upper()
+        if metric in ("auc", "f1", "mae", "mse", "rmse")
+        else metric.replace("_", " ")
+    )
+
+
+def value_text(line: Line, metric: str) -> str:
+    """Returns a line's result with its interval."""
+    if line.estimate is None:
+        return "not shared" if line.examples is None else "–"
+    value = line.estimate.value
+    form = ".3f" if 0.01 <= abs(value) <= 1 else ",.0f" if 100 <= abs(value) < 1e9 else "#.3g"
+    if (interval := line.estimate.interval(metric)) is None:
+        return f"{value:{form}}"
+    return f"{value:{form}} ({interval[0]:{form}} to {interval[1]:{form}})"
+
+
+def table_of(result: StudyResult) -> PrintedTable:
+    """Returns the table for people."""
+    lines = result.lines
+    counts = {"patients": [line.patients for line in lines]} if result.has_groups else {}
+    if not result.has_groups or any(line.examples != line.patients for line in lines):
+        counts["examples"] = [line.examples for line in lines]
+    counts["outcomes"] = [line.outcomes for line in lines]
+    head = f"{metric_name(result.metric)} (95 % interval)"
+    columns = [
+        PrintedColumn("site", [line.name for line in lines]),
+        PrintedColumn("trained", [line.trained for line in lines]),
+        *(
+            PrintedColumn(
+                name, ["–" if one is None else f"{one:,}" for one in values], is_number=True
+            )
+            for name, values in counts.items()
+            if any(one is not None for one in values)
+        ),
+        PrintedColumn(head, [value_text(line, result.metric) for line in lines]),
+    ]
+    return PrintedTable(columns, caption_of(result), label=f"sites{result.choice.suffix}")
+
+
+def rows_of(result: StudyResult) -> Iterator[Row]:
+    """Yields the table for programs, with all digits."""
+    chose = any(version.is_chosen_on_test for version in result.choice.versions)
+    for line in result.lines:
+        estimate = line.estimate
+        low, high = (estimate and estimate.interval(result.metric)) or (None, None)
+        yield {
+            "site": line.name,
+            "kind": line.kind,
+            "trained": line.trained or None,
+            "external": line.is_external,
+            "chose_model": chose and estimate is not None and not line.is_external,
+            "patients": line.patients if result.has_groups else None,
+            "examples": line.examples,
+            "outcomes": line.outcomes,
+            "metric": result.metric,
+            "value": estimate and estimate.value,
+            "low": low,
+            "high": high,
+            "notes": "; ".join(line.notes),
+            "validators": ", ".join(result.choice.experiment.validators),
+            **result.choice.settings,
+        }
+
+
+def caption_of(result: StudyResult) -> str:
+    """Returns who has trained, who has chosen, what was measured, and why something is missing."""
+    by_note: dict[str, list[str]] = {}
+    for line in result.lines:
+        if line.notes:
+            by_note.setdefault("; ".join(line.notes), []).append(line.name)
+    notes = [f"For {_listed(map(_quoted, names))}: {note}." for note, names in by_note.items()]
+    return " ".join([*_design(result), *_selection(result), *_method(result), *notes])
+
+
+def _design(result: StudyResult) -> Iterator[str]:
+    experiment = result.choice.experiment
+    sites = [line for line in result.lines if line.kind == "site"]
+    trained = sum(line.trained != "no" for line in sites)
+    kind = "sites" if experiment.residents else "simulated sites"
+    yield (
+        f"Study {experiment.experiment.name}, seed {experiment.experiment.seed}: {trained} of "
+        f"{len(sites)} {kind} trained."
+    )
+    count = len(result.choice.versions)
+    folds = experiment.task.folds
+    if count > 1:
+        some = f"the {folds}" if count == folds else f"only {count} of the {folds}"
+        yield f"Their results are means over {some} folds of a cross-validation."
+    else:
+        fold = f" in fold {experiment.task.fold or 0} of {folds}" if folds else ""
+        yield f"Their counts and results are those of the held-out patients{fold}."
+
+
+def _selection(result: StudyResult) -> Iterator[str]:
+    choice = result.choice
+    versions = _listed([str(one.version) for one in choice.versions])
+    what = (
+        f"each fold's version ({versions})" if len(choice.versions) > 1 else f"version {versions}"
+    )
+    settings = ", ".join(
+        f"{key.rpartition('.')[2].replace('_', ' ')} {text}"
+        for key, text in choice.settings.items()
+    )
+    if choice.among > 1:
+        seeds = f" over {choice.seeds} seeds" if choice.seeds > 1 else ""
+        what += f" and the best of {choice.among} settings{seeds} ({settings})"
+    elif settings:
+        yield f"Only the runs with {settings} are complete."
+    by = metric_name(choice.criterion)
+    if all(one.score is None for one in choice.versions):
+        yield f"No version was compared with another, so {what} is the last one."
+    elif any(one.is_chosen_on_test for one in choice.versions):
+        yield f"The {by} of the same patients chose {what}, so these results are optimistic."
+    else:
+        yield f"The {by} of other examples chose {what}."
+    if not choice.is_fair:
+        yield "Not all settings were measured by the same sites."
+    lines = [one for one in result.lines if one.is_external and one.kind == "site" and one.estimate]
+    if lines:
+        count = len(choice.versions)
+        mean = f"; their result is the mean over the {count} models" if count > 1 else ""
+        names = _listed([line.name for line in lines])
+        yield f"The patients of {names} had no part in training or choosing{mean}."
+
+
+def _method(result: StudyResult) -> Iterator[str]:
+    if any(line.estimate and line.estimate.error for line in result.lines):
+        unit = "are by patient" if result.has_groups else "take each example for another patient"
+        yield f"Intervals {unit}, and hold for the models as they are."
+    if any(line.outcomes is not None and line.examples != line.patients for line in result.lines):
+        yield "Outcomes count examples."
+
+
+def _quoted(name: str) -> str:
+    return f"“{name}”"
+
+
+def _listed(names: Iterable[str]) -> str:
+    *first, last = names
+    return f"{', '.join(first)} and {last}" if first else last

@@ -1,0 +1,218 @@
+"""The lines of a study's table: each site, all together, and each fold."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from fluffle.base.errors import printable
+from fluffle.organiser.study_table.confidence_intervals import (
+    Estimate,
+    auc_of_all,
+    of_different_patients,
+    of_same_patients,
+)
+from fluffle.organiser.study_table.model_selection import Choice
+from fluffle.schemas import UserError
+from fluffle.schemas.metrics.criterion import DEFINED
+from fluffle.schemas.study.assessment import Findings
+from fluffle.schemas.wire.auc_bins import AucBins
+
+_NOT_ASKED = Findings(why_no_metrics="the site was not asked yet")
+#: The mean of these metrics over sites, weighted by examples, is that of all examples.
+_MEANS = ("accuracy", "loss")
+
+
+@dataclass
+class Line:
+    """One line of the table. None: not shared, or not known."""
+
+    name: str
+    kind: Literal["site", "together", "fold"]
+    #: Whether these patients had no part in the training or in any choice.
+    is_external: bool
+    trained: str = ""
+    patients: int | None = None
+    examples: int | None = None
+    outcomes: int | None = None
+    estimate: Estimate | None = None
+    #: The bins of all its sites and folds, or none.
+    bins: Sequence[AucBins] = ()
+    #: Why something is missing, or what it stands for.
+    notes: list[str] = field(default_factory=list)
+
+
+class StudyResult:
+    """What the sites have found about the chosen models."""
+
+    def __init__(self, choice: Choice, metric: str | None = None) -> None:
+        """metric: default: the deciding one."""
+        self.choice = choice
+        self.metric = metric or choice.criterion
+        experiment = choice.experiment
+        folds = [version.findings() for version in choice.versions]
+        names = [*experiment.residents, *(site for fold in folds for site in fold)]
+        #: Each site's findings in each fold.
+        self._sites = {
+            site: [fold.get(site, _NOT_ASKED) for fold in folds]
+            for site in (*names, *experiment.validators)
+        }
+        known = {name for fold in folds for one in fold.values() for name in one.metrics}
+        if metric and known and metric not in known:
+            raise UserError(f"--metric {metric}: the sites have {', '.join(sorted(known))}")
+        shared = [one for fold in folds for one in fold.values() if one.metrics]
+        #: Whether the data name patients. If not, each example counts as one.
+        self.has_groups = all(one.has_groups for one in shared)
+        self.lines = [*self._lines(is_external=False), *self._lines(is_external=True)]
+
+    def _lines(self, is_external: bool) -> Iterator[Line]:
+        sites = {n: own for n, own in self._sites.items() if self._validates(n) == is_external}
+        yield from (self._of_site(name, is_external) for name in sites)
+        members = self._members(sites)
+        if not all(members):
+            return
+        folds = [[*fold.values()] for fold in members]
+        estimates, notes = self._together(folds)
+        if len({name for fold in members for name in fold}) > 1:
+            line = Line(
+                "validators together" if is_external else "together", "together", is_external
+            )
+            for name in sites:
+                if count := sum(name not in fold for fold in members):
+                    line.notes.append(f"without {name}{self._in_folds(count)}")
+            line.notes += notes
+            if any(one.error is None for one in estimates):
+                line.notes.append("no interval, because a site has none")
+            yield self._filled(line, folds, estimates)
+        if len(folds) > 1 and not is_external:
+            for version, fold, one in zip(self.choice.versions, folds, estimates, strict=True):
+                name = f"fold {version.experiment.task.fold or 0}"
+                yield self._filled(Line(name, "fold", is_external), [fold], [one])
+
+    def _members(self, sites: Mapping[str, Sequence[Findings]]) -> list[dict[str, Findings]]:
+        """Returns the sites that count together in each fold. With bins, a site that has only one
+        outcome counts, too: to leave it out would choose patients by their outcome.
+        """
+        folds = [
+            {name: own[fold] for name, own in sites.items() if own[fold].metrics}
+            for fold in range(len(self.choice.versions))
+        ]
+        if self.metric == "auc" and all(auc_of_all([*fold.values()]) for fold in folds):
+            return folds
+        return [{n: one for n, one in fold.items() if self.metric in one.metrics} for fold in folds]
+
+    def _in_folds(self, count: int) -> str:
+        total = len(self.choice.versions)
+        return f" in {count} of {total} folds" if count < total else ""
+
+    def _validates(self, site: str) -> bool:
+        experiment = self.choice.experiment
+        is_later = bool(experiment.residents) and site not in experiment.residents
+        has_said_so = any(one.validates for one in self._sites[site]) and not self._trained(site)
+        return site in experiment.validators or is_later or has_said_so
+
+    def _trained(self, site: str) -> int:
+        return sum(site in version.trainers for version in self.choice.versions)
+
+    def _of_site(self, site: str, is_external: bool) -> Line:
+        own = self._sites[site]
+        trained = self._trained(site)
+        texts = {0: "no", len(own): "yes"}
+        line = Line(
+            site, "site", is_external, texts.get(trained, f"in {trained} of {len(own)} folds")
+        )
+        usable = [one for one in own if self.metric in one.metrics]
+        if usable:
+            estimates = [Estimate.of(one, self.metric) for one in usable]
+            self._filled(line, [[one] for one in usable], estimates)
+        elif measured := [[one] for one in own if one.metrics]:
+            _count(line, measured)
+        counted = sum(map(self._counted, usable[:1] if is_external else usable))
+        if usable and counted < (line.examples or 0):
+            line.notes.append(f"the mean of the {counted:,} examples whose mask is not empty")
+        if 0 < len(usable) < len(own):
+            line.notes.append(f"the line has only {len(usable)} of {len(own)} folds")
+        if line.estimate and line.estimate.error and not line.estimate.error.size:
+            line.notes.append("no interval, because no patient changes the result")
+        if is_external and not all(one.is_whole for one in usable):
+            line.notes.append("only the examples of the task's test()")
+        lacks: dict[str, Counter[str]] = {}
+        for one in own:
+            for what, why in self._lacks(one).items():
+                lacks.setdefault(printable(why, 300).rstrip("."), Counter())[what] += 1
+        line.notes += [
+            f"no {' and no '.join(what)}{self._in_folds(max(what.values()))}, because {why}"
+            for why, what in lacks.items()
+        ]
+        return line
+
+    def _lacks(self, one: Findings) -> Mapping[str, str]:
+        """Returns the reason for each thing that is missing."""
+        undefined = f"{self.metric} is not defined for these patients"
+        if self.choice.experiment.residents:
+            undefined += ", or the policy withholds it"
+        if self.metric not in one.metrics:
+            return {"result": one.why_no_metrics or undefined}
+        lacks = {}
+        if self.metric not in one.errors:
+            lacks["interval"] = one.why_no_errors or "the result depends on very few patients"
+        if one.has_scores or self.metric == "auc":
+            lacks |= {"outcomes": one.why_no_outcomes, "curves": one.why_no_bins}
+        return {what: why for what, why in lacks.items() if why}
+
+    def _together(self, folds: Sequence[Sequence[Findings]]) -> tuple[list[Estimate], list[str]]:
+        """Returns the estimate of each fold's sites, and what it is."""
+        if self.metric == "auc" and any(
+            len(fold) > 1 or "auc" not in fold[0].metrics for fold in folds
+        ):
+            pooled = [one for one in map(auc_of_all, folds) if one is not None]
+            if len(pooled) == len(folds):
+                return pooled, ["the AUC of all these patients, estimated from bins of scores"]
+        means = [
+            of_different_patients(
+                [Estimate.of(one, self.metric) for one in fold], [*map(self._counted, fold)]
+            )
+            for fold in folds
+        ]
+        note = "the mean of the sites, weighted by their examples"
+        return means, [] if self._has_shares(folds) or self.metric in _MEANS else [note]
+
+    def _filled(
+        self, line: Line, folds: Sequence[Sequence[Findings]], estimates: Sequence[Estimate]
+    ) -> Line:
+        _count(line, folds)
+        if line.is_external:
+            line.estimate = of_same_patients(estimates)
+        else:
+            # With empty masks, the folds can have very different numbers of examples that count.
+            weights = [
+                sum(map(self._counted, fold)) if self._has_shares(folds) else 1 for fold in folds
+            ]
+            line.estimate = of_different_patients(estimates, weights)
+        bins = [one.bins for fold in folds for one in fold if one.bins]
+        has_both = any(one.yes for one in bins) and any(one.no for one in bins)
+        line.bins = bins if has_both and len(bins) == sum(map(len, folds)) else ()
+        return line
+
+    def _has_shares(self, folds: Sequence[Sequence[Findings]]) -> bool:
+        return all(self.metric + DEFINED in one.metrics for fold in folds for one in fold)
+
+    def _counted(self, one: Findings) -> int:
+        """Returns the number of examples that have a value of the metric."""
+        return max(1, round(one.examples * one.metrics.get(self.metric + DEFINED, 1)))
+
+
+def _count(line: Line, folds: Sequence[Sequence[Findings]]) -> None:
+    """Each fold has other patients of a site that trains, but the same ones of a validator."""
+    counted = [one for fold in folds for one in fold]
+    if line.is_external:
+        counted = max(([*fold] for fold in folds), key=len)
+    line.patients = _total([one.patients for one in counted])
+    line.examples = _total([one.examples or None for one in counted])
+    line.outcomes = _total([one.outcomes for one in counted])
+
+
+def _total(counts: Sequence[int | None]) -> int | None:
+    return None if None in counts else sum(count or 0 for count in counts)

@@ -1,0 +1,220 @@
+"""The report: a self-contained HTML page, and its figures as files."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import matplotlib as mpl
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
+
+from fluffle.base.output_files import may_fill, trying_to
+from fluffle.monitor.site_table import site_table
+from fluffle.organiser.study_table.columns_and_caption import table_of
+from fluffle.organiser.study_table.model_selection import FINDINGS, choices_among
+from fluffle.organiser.study_table.rows import StudyResult
+from fluffle.report import tables
+from fluffle.report.costs import target_of
+from fluffle.report.figures import PICTURES, Picture
+from fluffle.report.interactive import INTERACTIVE, write_interactive
+from fluffle.report.run_data import RunData, read_runs
+from fluffle.report.series import (
+    Series,
+    are_groups,
+    renamed,
+    repeats_of,
+    series_of,
+    together,
+)
+from fluffle.report.study_figures import figures_of, save_study_figures
+from fluffle.report.style import RC, Empty, inline, save
+from fluffle.results.code_variants import doubt_about_tests
+from fluffle.results.result_scope import doubts_about
+from fluffle.schemas import UserError
+from fluffle.schemas.experiment import CostTable
+from fluffle.tabular.html import as_html
+
+_log = logging.getLogger(__name__)
+
+PAGE = "report.html"
+#: The end of the title in all pages that Fluffle writes.
+_OURS = ": Fluffle report</title>"
+_UNFINISHED = (
+    f"<!doctype html><title>Unfinished{_OURS}<p>This report is unfinished. Run fluffle report "
+    "again.\n"
+)
+#: The largest number of series in figures that need a panel for each.
+_PANELS = 4
+
+
+def write_report(
+    folders: Sequence[Path],
+    out: Path,
+    *,
+    target: float | None = None,
+    price: float | None = None,
+    names: Sequence[str] = (),
+) -> Path:
+    """Write the page and its figures to ``out``; returns the page's path.
+
+    target: an accuracy in (0, 1]. price: the price of a worker-hour. Default: the experiments'
+    values. names: a name for each series. Default: the sweep's names, or the settings that differ.
+    """
+    runs = [_with(run, target, price) for run in read_runs(folders)]
+    if names:
+        runs = renamed(runs, names)
+    studies = _studies(runs)
+    drawn = [one.name for one in PICTURES] + [n for one in studies for n in figures_of(one)]
+    figures = [f"{name}.{kind}" for name in drawn for kind in ("svg", "pdf")]
+    may_fill(out, [*figures, INTERACTIVE], PAGE, _OURS)
+    with trying_to(f"write the report to {out}"):
+        out.mkdir(parents=True, exist_ok=True)
+        page = out / PAGE
+        if not page.exists():  # marks the folder as a report's, even if this process is interrupted
+            page.write_text(_UNFINISHED, encoding="utf-8")
+        sections, left_out = _draw(runs, out)
+        moving = write_interactive(runs, _title(runs), out)
+        parts = [_study_part(one, out) for one in studies]
+        text = _render(runs, sections, left_out, parts, interactive=moving is not None)
+        page.write_text(text, encoding="utf-8")
+    return page
+
+
+def _studies(runs: list[RunData]) -> list[StudyResult]:
+    """Returns the tables that ``fluffle study table`` has made of these runs."""
+    folders = [run.folder for run in runs]
+    if not any((folder / FINDINGS).exists() for folder in folders):
+        return []
+    try:
+        choices = choices_among(folders)
+        return [StudyResult(one) for one in choices if one.versions[0].findings()]
+    except UserError as error:
+        _log.warning(f"The report lacks the table of the chosen model. {error}")
+        return []
+
+
+def _study_part(result: StudyResult, out: Path) -> dict[str, object]:
+    return {
+        "table": table_of(result),
+        "figures": [(n, Markup(inline(svg, n))) for n, svg in save_study_figures(result, out)],
+    }
+
+
+def _with(run: RunData, target: float | None, price: float | None) -> RunData:
+    """Returns the run with a new target accuracy and a new price, if they are given."""
+    tables: dict[str, object] = {}
+    if target is not None:
+        stop = run.experiment.experiment
+        tables["experiment"] = stop.model_copy(update={"target_accuracy": target})
+    if price is not None:
+        currency = {"currency": run.experiment.cost.currency} if run.experiment.cost else {}
+        tables["cost"] = CostTable(price_per_worker_hour=price, **currency)
+    return replace(run, experiment=run.experiment.model_copy(update=tables))
+
+
+#: A figure on the page, with its caption, SVG element and width.
+Section = tuple[Picture, str, Markup, str]
+
+
+def _draw(runs: list[RunData], out: Path) -> tuple[list[Section], list[str]]:
+    """Draw and save the figures. Returns those for the page, and why others are missing."""
+    sections = []
+    left_out = []
+    series = series_of(runs)
+    firsts = [replace(one.first, label=one.label) for one in series]
+    drawn = {
+        "all": runs,
+        "together": [together(one) for one in series],
+        "first": firsts,
+        "panels": firsts[:_PANELS],
+    }
+    for picture in PICTURES:
+        try:
+            with mpl.rc_context(RC):
+                figure = picture.draw(drawn[picture.of])
+        except Empty as why:
+            left_out += [f"{picture.title}: {why}."] if str(why) else []
+            for path in (out / f"{picture.name}.svg", out / f"{picture.name}.pdf"):
+                path.unlink(missing_ok=True)  # from an earlier report
+            continue
+        svg = Markup(inline(save(figure, out, picture.name), picture.name))
+        # Do not enlarge small figures: their text would be larger than the page's.
+        width = f"{math.ceil(figure.get_figwidth() * 130)}px"
+        sections.append((picture, _caption(picture, series), svg, width))
+    if not any(run.elapsed_s for run in runs):  # without [devices], all virtual times are 0
+        sections.sort(key=lambda section: section[0].name.endswith(("-by-time", "-by-cost")))
+    return sections, left_out
+
+
+def _caption(picture: Picture, series: list[Series]) -> str:
+    """Returns the text below a figure, including which runs it shows."""
+    said = picture.caption
+    if are_groups(series):
+        repeats = repeats_of(series)
+        first = "seed" if repeats == "seeds" else "run"
+        said += {
+            "all": (
+                f" Lines are means over {repeats}. A run that ends before the others keeps its "
+                "last value. Bands or bars show one standard deviation to each side."
+            ),
+            "together": f" Combines the turns of all {repeats}.",
+            **dict.fromkeys(("first", "panels"), f" Shows the first {first} of each series."),
+        }[picture.of]
+    if picture.of == "panels" and len(series) > _PANELS:
+        said += f" Only the first {_PANELS} of {len(series)} series are shown."
+    return said
+
+
+def _title(runs: list[RunData]) -> str:
+    labels = [one.label for one in series_of(runs)]
+    return ", ".join(labels) if len(labels) <= tables.MAX_SERIES_COLUMNS else f"{len(runs)} runs"
+
+
+def _render(
+    runs: list[RunData],
+    sections: list[Section],
+    left_out: list[str],
+    studies: list[dict[str, object]],
+    *,
+    interactive: bool,
+) -> str:
+    environment = Environment(
+        loader=PackageLoader("fluffle.report", "."),
+        autoescape=True,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        undefined=StrictUndefined,
+    )
+    target = target_of(runs)
+    if target is None:
+        why = "no target accuracy is set (experiment.target_accuracy or --target)"
+        left_out = [f"Updates, time, bytes and cost to a target accuracy: {why}.", *left_out]
+    labels = [one.label for one in series_of(runs)]
+    warnings = [(run.label, run.warning) for run in runs if run.warning]
+    warnings += [(run.label, str(run.sizes.small)) for run in runs if run.sizes and run.sizes.small]
+    if doubt := doubt_about_tests({run.folder: run.experiment for run in runs}):
+        warnings.append(("Test examples", doubt))
+    results = {run.folder: run.result for run in runs}
+    warnings += [("Comparison", doubt) for doubt in doubts_about(results, needs_curves=True)]
+    # A sweep would repeat its sites for every run, below their one table.
+    by_site = [] if studies and len(runs) > 1 else runs
+    return environment.get_template("page.html.j2").render(
+        as_html=as_html,
+        title=_title(runs),
+        interactive=INTERACTIVE if interactive else "",
+        warnings=warnings,
+        studies=studies,
+        sites=[(run, table) for run in by_site if (table := site_table(run.sites))],
+        labels=labels,
+        settings=tables.series_table(labels, tables.settings(runs)),
+        compared=tables.comparison(runs),
+        facts=tables.series_table(labels, tables.facts(runs)),
+        target_text=None if target is None else f"{target * 100:.4g} %",
+        to_target=tables.series_table(labels, tables.to_target(runs)),
+        sections=sections,
+        left_out=left_out,
+    )

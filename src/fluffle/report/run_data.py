@@ -1,0 +1,351 @@
+"""A run's data as arrays: from its ledger and, for the times of turns, from its events."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.aggregator.ledger.corruption_checks import of_each
+from fluffle.aggregator.ledger.facts import totals
+from fluffle.aggregator.ledger.facts.epsilon import epsilons, privacy_of
+from fluffle.aggregator.ledger.facts.history import training_metrics
+from fluffle.aggregator.ledger.facts.personal_models import personal
+from fluffle.aggregator.ledger.facts.quality_decline import decline_of
+from fluffle.aggregator.ledger.facts.sites import Site
+from fluffle.aggregator.ledger.facts.version_sizes import VersionSizes, version_sizes
+from fluffle.aggregator.ledger.reader import LedgerReader
+from fluffle.aggregator.ledger.site_results import SiteResult
+from fluffle.aggregator.ledger.view import facts, opened, updates
+from fluffle.monitor.decline_warning import decline_warning
+from fluffle.report.setting_names import names_of
+from fluffle.results.baselines import Baselines, baselines_of
+from fluffle.results.code_variants import variants_of
+from fluffle.results.export import CONFUSION
+from fluffle.results.result_scope import BY_CLIENT, Result, are_compared_by_client, result_of
+from fluffle.schemas import Experiment, UserError
+from fluffle.schemas.messages import VALIDATION
+from fluffle.schemas.metrics.client_spread import CLIENT, GLOBAL, MEASURES
+from fluffle.schemas.metrics.criterion import SITE_MEAN, Criterion
+from fluffle.simulation.events import EVENTS
+from fluffle.tabular.rows import columns
+
+_log = logging.getLogger(__name__)
+
+Floats = NDArray[np.float64]
+Ints = NDArray[np.int64]
+#: Failures whose reasons share this many first characters are counted together.
+_REASON = 40
+
+
+@dataclass(frozen=True, eq=False)
+class Versions:
+    """The totals of a run up to each version. Each array has shape (versions + 1,)."""
+
+    #: Seconds since the run began, virtual or real.
+    made_s: Floats
+    #: The updates counted in this version and all earlier ones, and the bytes in both directions
+    #: until then. The bytes include updates that are not counted.
+    updates: Ints
+    bytes: Ints
+
+
+@dataclass(frozen=True, eq=False)
+class Evaluations:
+    """The evaluations of a run, ordered by version."""
+
+    version: Ints
+    #: The metrics by name. A value that was not measured is NaN.
+    metrics: Mapping[str, Floats]
+    #: The names of the metrics that are shown only on request, such as those of the trainings.
+    on_request: frozenset[str] = frozenset()
+    #: ``experiment.best_by``; None if the experiment leaves it open.
+    criterion: Criterion | None = None
+    target_metric: str = "accuracy"
+
+    def of(self, name: str) -> Floats:
+        """Returns the values of a metric; NaN if the task does not have it."""
+        return self.metrics.get(name, np.full(len(self.version), np.nan))
+
+    def measured(self, name: str) -> tuple[Ints, Floats]:
+        """Returns the versions for which a metric was measured, and the metric's values."""
+        there = np.isfinite(self.of(name))
+        return self.version[there], self.of(name)[there]
+
+    def count(self, name: str) -> int:
+        """Returns how many evaluations have measured a metric."""
+        return len(self.measured(name)[0])
+
+    @property
+    def others(self) -> list[str]:
+        """The names of the metrics besides the accuracy, the loss and the clients' accuracies."""
+        known = {"accuracy", "loss", *self.on_request}
+        return sorted(n for n in self.metrics if n not in known and not n.startswith(CLIENT))
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the measured metrics: first that of ``best_by``, then those on validation
+        examples, then the test metrics with more than one measurement, then the others.
+        """
+        found = [n for n in ("accuracy", "loss", *self.others) if self.count(n)]
+        first = {f"{VALIDATION}accuracy", f"{VALIDATION}loss"}
+        if not first.isdisjoint(found):
+            found.sort(key=lambda n: 0 if n in first else 1 + (self.count(n) == 1))
+        return sorted(found, key=lambda n: n != self.chosen)
+
+    @property
+    def chosen(self) -> str | None:
+        """The name under which the metric of ``best_by`` was measured; None without this key."""
+        if self.criterion is None:
+            return None
+        sources = (VALIDATION, GLOBAL + VALIDATION, "", SITE_MEAN)
+        names = [source + self.criterion.name for source in sources]
+        return next((name for name in names if self.count(name)), None)
+
+    @property
+    def decisive(self) -> Floats:
+        """The accuracy to which a target applies."""
+        return self.of(self.target_metric)
+
+
+@dataclass(frozen=True, eq=False)
+class UpdateArrays:
+    """The aggregated updates; shape (updates,)."""
+
+    client: NDArray[np.str_]
+    worker: NDArray[np.str_]
+    base_version: Ints
+    staleness: Ints
+    #: Virtual clock: from fetching the model to the update's arrival. Real clock: the time since
+    #: the slot's last turn ended, including waiting.
+    response_s: Floats
+    #: The version in which the update was counted; -1 if it was not counted.
+    version: Ints
+
+
+@dataclass(frozen=True, eq=False)
+class TurnTimes:
+    """The turns of all clients; shape (turns,)."""
+
+    client: NDArray[np.str_]
+    start_s: Floats
+    #: For a turn that was unfinished when the run ended, the end of the run.
+    end_s: Floats
+    #: "arrived", "lost", "stopped" or "open" (at the end of the run).
+    outcome: NDArray[np.str_]
+
+
+@dataclass(frozen=True, eq=False)
+class RunData:
+    """One run of a report."""
+
+    folder: Path
+    #: The run's name in legends and tables.
+    label: str
+    status: str
+    #: The reason for the end, in a line.
+    detail: str
+    virtual: bool
+    experiment: Experiment
+    elapsed_s: float
+    versions: Versions
+    result: Result
+    evaluations: Evaluations
+    updates: UpdateArrays
+    dropouts: int
+    #: The traffic of all clients, by what became of their messages (``sums.traffic``).
+    traffic: dict[str, totals.Traffic]
+    #: The number of rejected messages, and of failed trainings, for each reason.
+    rejected: Counter[str]
+    failures: Counter[str]
+    #: The privacy loss of any client up to each version; empty without [privacy].
+    epsilon: Floats
+    #: What epsilon depends on: the definition of neighbouring runs, and caveats.
+    privacy: dict[str, Any] | None
+    #: Shape (true classes, predicted classes); None if the last version's matrix does not exist.
+    confusion: Ints | None
+    #: Mean, spread and other numbers of clients' own models; empty if they have none.
+    personal: Mapping[str, float]
+    #: None if the folder has no events. Only the virtual clock records events.
+    turns: TurnTimes | None
+    #: The name that the user gave to the run's settings; empty if there is none.
+    name: str = ""
+    #: A warning if the last version is much worse than the best one.
+    warning: str | None = None
+    #: None if the quorum plays no part in the run.
+    sizes: VersionSizes | None = None
+    #: The run's sites, and the metrics that each has shared, the newest first.
+    sites: Sequence[Site] = ()
+    site_results: Mapping[str, Sequence[SiteResult]] = field(default_factory=dict)
+    #: The hash of the code or the data, if other runs of the report differ in it; otherwise empty.
+    variant: str = ""
+    #: The metrics of each kind of baseline; empty if the run has none.
+    baselines: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+
+    @property
+    def measured_on(self) -> str:
+        """What the accuracy and the loss describe, such as the clients' own models."""
+        return self.result.measured_on
+
+    @property
+    def clock(self) -> str:
+        """The name of the time axis in figures: virtual or real time."""
+        return "virtual time" if self.virtual else "time"
+
+
+def read_runs(folders: Sequence[Path]) -> list[RunData]:
+    """Read the runs in these folders, except for damaged ones (``of_each``)."""
+    labels = dict(zip(folders, _labels(folders), strict=True))
+    names = names_of(folders)
+    by_client = are_compared_by_client(folders)
+    runs = of_each(
+        folders,
+        lambda folder: replace(
+            read_run(folder, labels[folder], by_client), name=names.get(folder, "")
+        ),
+    )
+    variants = variants_of({run.folder: run.experiment for run in runs})
+    return [replace(run, variant=_described(variants[run.folder])) for run in runs]
+
+
+def _described(variant: Mapping[str, str]) -> str:
+    """Returns a text such as ``code 1a2b3c4d``."""
+    return ", ".join(
+        f"{key.removesuffix('_hash')} {value}" for key, value in variant.items() if value
+    )
+
+
+def read_run(folder: Path, label: str, by_client: bool = False) -> RunData:
+    """Read the run in this folder, finished or not."""
+    with opened(folder) as ledger:
+        now = facts(ledger)
+        if now.version < 0:
+            raise UserError(f"{folder} has nothing to report yet: the run has no version")
+        spent = _epsilons(ledger)
+        result = result_of(ledger, by_client)
+        baselines = baselines_of(ledger)
+        means = Baselines.means_by_client if result.measured_on in BY_CLIENT else Baselines.metrics
+        return RunData(
+            folder=folder,
+            label=label,
+            status=now.status,
+            detail=now.detail,
+            virtual=now.virtual,
+            experiment=now.experiment,
+            elapsed_s=now.elapsed_s,
+            versions=_versions(ledger),
+            result=result,
+            evaluations=_evaluations(ledger, result),
+            updates=_updates(ledger),
+            dropouts=now.dropouts,
+            traffic=totals.traffic(ledger),
+            rejected=Counter(now.rejected),
+            failures=Counter(totals.failures_by_reason(ledger, _REASON)),
+            epsilon=np.array([0.0, *(value for _, value in spent)] if spent else [], float),
+            privacy=privacy_of(ledger),
+            confusion=_confusion(folder / CONFUSION, now.version),
+            personal=personal(ledger, now.own_models) or {},
+            turns=_turns(folder / EVENTS, now.elapsed_s),
+            warning=decline_warning(decline_of(ledger), folder),
+            sizes=version_sizes(ledger),
+            sites=now.sites,
+            baselines=means(baselines) if baselines else {},
+            site_results={s.name: ledger.site_results(s.name, now.version) for s in now.sites},
+        )
+
+
+def _epsilons(ledger: LedgerReader) -> list[tuple[int, float]]:
+    try:
+        return epsilons(ledger)
+    except UserError as error:  # the rest of the report does not need the library
+        _log.warning("The report leaves out epsilon: %s", error)
+        return []
+
+
+def _versions(ledger: LedgerReader) -> Versions:
+    _, made_s, updates, sizes = zip(*totals.counted_by_version(ledger), strict=True)
+    return Versions(np.array(made_s, float), np.cumsum(updates), np.cumsum(sizes))
+
+
+def _evaluations(ledger: LedgerReader, result: Result) -> Evaluations:
+    stored = {version: json.loads(text) for version, text, *_ in ledger.evaluations()}
+    of_training = training_metrics(ledger)
+    by_version = {
+        version: of_training.get(version, {}) | evaluated
+        for version, evaluated in result.by_version.items()
+    }
+    rows = by_version.values()
+    metrics = {n: np.array([row.get(n, np.nan) for row in rows], float) for n in columns(rows)}
+    # By client, only accuracy and loss are measured. All other metrics describe the global model.
+    others = () if result.measured_on in BY_CLIENT else columns(stored.values())
+    on_request = frozenset(metrics) - {*MEASURES, *others}
+    best_by = ledger.best_by
+    criterion = None if best_by is None else Criterion.of(best_by)
+    return Evaluations(
+        np.array([*by_version], np.int64), metrics, on_request, criterion, result.target_metric
+    )
+
+
+def _updates(ledger: LedgerReader) -> UpdateArrays:
+    names = ("client", "worker", "base_version", "staleness", "slot_s", "version")
+    kinds = (np.str_, np.str_, np.int64, np.int64, float, np.int64)
+    found = updates(ledger, names, "turn")
+    rows = [(*row, -1 if version is None else version) for *row, version in found]
+    return UpdateArrays(*_columns(rows, kinds))
+
+
+def _columns(rows: Sequence[Sequence[Any]], kinds: Sequence[type]) -> Iterator[NDArray[Any]]:
+    """Returns the columns of these rows as arrays of these types."""
+    columns = zip(*rows, strict=True) if rows else ((),) * len(kinds)
+    return map(np.array, columns, kinds)
+
+
+def _confusion(path: Path, version: int) -> Ints | None:
+    if not path.is_file():
+        return None
+    try:
+        found = json.loads(path.read_text(encoding="utf-8"))
+        counts = np.array(found["counts"], np.int64)
+        if counts.ndim != 2 or counts.shape[0] != counts.shape[1]:
+            raise ValueError("not square")
+    except (ValueError, KeyError, TypeError):
+        raise UserError(f"{path} is not a confusion matrix. Remove the file.") from None
+    # If the version differs, the run has continued after the export.
+    return counts if found["version"] == version else None
+
+
+def _turns(path: Path, elapsed_s: float) -> TurnTimes | None:
+    if not path.is_file():
+        return None
+    started: dict[int, tuple[str, float]] = {}
+    ended: dict[int, tuple[float, str]] = {}
+    with path.open(encoding="utf-8") as lines:
+        for number, line in enumerate(lines, 1):
+            try:
+                event: dict[str, Any] = json.loads(line)
+                if event["event"] == "start":
+                    started.setdefault(event["turn"], (event["client"], event["at"]))
+                    # The turn was stopped and continues with a newer model.
+                    ended.pop(event["turn"], None)
+                elif event["event"] in ("arrived", "lost", "stopped"):
+                    ended[event["turn"]] = (event["at"], event["event"])
+            except (ValueError, KeyError, TypeError):
+                raise UserError(f"{path}: line {number} is not an event of a run") from None
+    rows = [(*start, *ended.get(turn, (elapsed_s, "open"))) for turn, start in started.items()]
+    return TurnTimes(*_columns(rows, (np.str_, float, float, np.str_)))
+
+
+def _labels(folders: Sequence[Path]) -> list[str]:
+    """Returns the folders' names. If two names are equal, returns all paths instead."""
+    names = [folder.resolve().name for folder in folders]
+    labels = names if len(set(names)) == len(names) else [str(folder) for folder in folders]
+    # A folder's name may contain bytes that are not valid text. Figures cannot draw them.
+    return [os.fsencode(label).decode("utf-8", "replace") for label in labels]

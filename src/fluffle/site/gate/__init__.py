@@ -1,0 +1,1 @@
+"""Enforces the policy and the approvals on every message of a site."""

@@ -1,0 +1,1 @@
+"""What a site measures on its own examples."""

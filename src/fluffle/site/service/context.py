@@ -1,0 +1,161 @@
+"""What all parts of a site's service share."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import replace
+
+from fluffle.schemas import Plan
+from fluffle.schemas.tables.columns import scales_of
+from fluffle.site.gate.gate import Gate
+from fluffle.site.measurements.train_test_overlap import Overlap
+from fluffle.site.service.run_provenance import run_record
+from fluffle.site.studies.task_choice import Choice, TaskChoice
+from fluffle.site.studies.withheld_errors import Failures, Work
+from fluffle.site.training_process.launcher import Launches
+from fluffle.site.training_process.process import ChildLost, Interrupted, TaskFailed
+from fluffle.site.training_process.protocol import Describe, MarkRows, RowMarks, Source
+from fluffle.site.training_process.task_proxy import Ask, SiteTask, Supervisor
+from fluffle.worker.services.client_state_store import ClientStates
+from fluffle.worker.services.model_receiver import ReceivedModel, with_weights
+from fluffle.worker.services.shutdown import Shutdown
+from fluffle.worker.tasks.task_hash_check import OtherTask
+
+
+class SiteContext(Supervisor):
+    """A site's name, gate and kept state, and the task that it has chosen. ``ResidentService``
+    explains the arguments.
+    """
+
+    def __init__(
+        self,
+        gate: Gate,
+        client: str,
+        task_choice: TaskChoice,
+        states: ClientStates,
+        secret: bytes,
+        launches: Launches,
+        overlap: Overlap,
+        failures: Failures | None,
+    ) -> None:
+        self._failures = failures
+        self.overlap = overlap
+        self.gate = gate
+        self.client = client
+        self.task_choice = task_choice
+        self.states = states
+        self.secret = secret
+        self.shutdown = Shutdown(gate)
+        self._launches = launches
+        self.task = self._task_for(None)
+        self._decisions_stamp: object = None
+        self._counted_bytes = 0
+        #: The means and deviations with which each run has begun.
+        self._scales = {e["run_id"]: e["scales"] for e in gate.recorded("run") if "scales" in e}
+
+    def with_weights(self, received: ReceivedModel) -> ReceivedModel | None:
+        """Returns this model or a newer one of its run, with weights; None if there is none."""
+        model = received.model
+        whole = with_weights(received, self.gate, self.client, self.shutdown.told)
+        if whole is None or whole.model.plan.assessed_by != model.plan.assessed_by:
+            return None  # a request for an assessment has the weights of another version
+        return whole if whole.model.run.run_id == model.run.run_id else None
+
+    def take_received(self) -> int:
+        """Returns how many bytes of models have arrived since the last call."""
+        received = self.gate.bytes_down - self._counted_bytes
+        self._counted_bytes += received
+        return received
+
+    def choose_task(self, plan: Plan) -> None:
+        """Raises: OtherTask if the site must not train this task; UserError."""
+        choice = self.task_choice.choose(plan)
+        scales = scales_of(plan.task.columns)
+        if choice and scales and self._scales.setdefault(choice.run.run_id, scales) != scales:
+            raise OtherTask("the run has changed the means or deviations of its columns")
+        if choice != self.gate.choice:
+            self.task.close()
+            self.gate.choice = choice
+            self.task = self._task_for(choice)
+
+    def keep_failure(
+        self, during: Work, error: BaseException, choice: Choice | None = None
+    ) -> None:
+        """Store an error of a study, for the site's people. choice: that of a second task."""
+        choice = choice or self.gate.choice
+        if self._failures is not None and choice is not None and choice.approval is not None:
+            self._failures.keep(choice.approval.study, choice.run.run_id, during, error)
+
+    def second_task(self, choice: Choice | None) -> SiteTask:
+        """Returns a task beside that of a run. The caller closes it."""
+        if self._launches.launch.launcher:  # a second job might wait for the end of the first
+            self.task.close()
+        return self._task_for(choice)
+
+    def _task_for(self, choice: Choice | None) -> SiteTask:
+        """Returns a task without a child. None: the site's own task."""
+        source = choice.source if choice else self.task_choice.own
+        return SiteTask(source, self._launches, lambda: self.gate.policy, self)
+
+    def hold_out_everything(self) -> None:
+        """Let the chosen task test on all examples, until ``drop_task``."""
+        choice = self.gate.choice
+        assert choice is not None, "only an approval allows this"
+        self.task.close()
+        source = choice.source.model_copy(update={"validates": True})
+        self.gate.choice = replace(choice, source=source)
+        self.task = self._task_for(self.gate.choice)
+
+    def marks(self, plan: Plan) -> RowMarks | None:
+        """Returns None if the task cannot list its examples. Raises: as ``SiteTask.ask``."""
+        try:
+            return self.task.ask(plan, MarkRows(salt=""))
+        except ChildLost:
+            raise
+        except TaskFailed:
+            return None
+
+    def drop_task(self) -> None:
+        """Keep no code and no data in memory. A run that continues reads them again."""
+        self.task.close()
+        if self.gate.choice is not None:
+            self.gate.choice = None
+            self.task = self._task_for(None)
+            self.task_choice.forget()
+
+    def end_withdrawn_child(self) -> None:
+        """End an idle child whose approval has ended. Call this regularly."""
+        stamp = self.task_choice.decisions_stamp()
+        if stamp == self._decisions_stamp:
+            return
+        self._decisions_stamp = stamp
+        if self.gate.choice is not None and self.task_choice.is_withdrawn(self.gate.choice):
+            self.task.close()
+
+    def check_start(self) -> None:
+        """A site that stops finishes its training, but waits neither for a job nor for the hub."""
+        if self.shutdown.told.is_set():
+            raise Interrupted("the site was stopped")
+        self.check_work()
+
+    def check_work(self) -> None:
+        """See ``Supervisor``."""
+        if not self.task_choice.is_still_allowed():
+            raise Interrupted("the study is no longer approved")
+
+    def on_start(self, source: Source, sandbox: bool) -> None:
+        """See ``Supervisor``."""
+        about = {"study": source.study} if source.study else {}
+        if launcher := self._launches.launch.launcher:
+            about["launcher"] = shlex.join(launcher)
+        self.gate.record("process", **about, sandbox=sandbox)
+
+    def on_open(self, plan: Plan, ask: Ask) -> None:
+        """See ``Supervisor``."""
+        choice = self.gate.choice
+        if choice is not None and self.gate.has_audit_log:
+            self.gate.record("run", **run_record(plan, choice, ask(Describe()), self.gate.policy))
+        if choice is not None and choice.source.validates:
+            return
+        run_id = plan.run.run_id if plan.run else "embedded"
+        self.overlap.check(run_id, lambda salt: ask(MarkRows(salt=salt)))

@@ -1,0 +1,165 @@
+"""Decides whether a site may train a model. If not, tells the site's log and the aggregator why."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+from fluffle.base.errors import describe
+from fluffle.broker import Envelope, Recalled
+from fluffle.schemas import GlobalModel, UserError
+from fluffle.schemas.tables.algorithms import state_of
+from fluffle.site.service.context import SiteContext
+from fluffle.site.service.counted_states import LOST_STATE
+from fluffle.site.service.membership import Membership
+from fluffle.site.service.participation import Participation, turn_for, why_unloaded
+from fluffle.site.service.personal_states import state_for
+from fluffle.site.service.state_machine import TIMEOUTS_S, Event, SiteStateMachine
+from fluffle.site.training_process.process import ChildLost, Interrupted, NotStarted
+from fluffle.worker.services.model_receiver import ReceivedModel, tell_unable
+from fluffle.worker.services.turn_answers import failed_update
+from fluffle.worker.tasks.task_hash_check import OtherTask
+
+_log = logging.getLogger(__name__)
+
+
+class Eligibility:
+    """The checks before a training. Without ``stay``, a check raises UserError if waiting cannot
+    help.
+    """
+
+    def __init__(
+        self, site: SiteContext, machine: SiteStateMachine, membership: Membership, stay: bool
+    ) -> None:
+        self._site = site
+        self._gate = site.gate
+        self._client = site.client
+        self._machine = machine
+        self._membership = membership
+        self._stay = stay
+
+    def check_list(self, model: GlobalModel) -> bool:
+        """Returns whether the run admits the site. If not, the site waits at least for a while,
+        because the aggregator may be restarting in order to add it.
+        """
+        if model.plan.admits(self._client):
+            return True
+        why = (
+            f"run {model.run.run_id} does not admit {self._client}. The organiser must add this "
+            "name to participation.residents, and start the aggregator again"
+        )
+        if self._stay:
+            self.skip_model("exclude", model, why)
+        elif self._machine.move("await list", model, why):
+            wait_s = TIMEOUTS_S["await list"]
+            _log.warning(
+                f"this site is not admitted yet, and tries again for {wait_s:.0f} s: {why}"
+            )
+        return False
+
+    def check_model(self, received: ReceivedModel) -> Participation | None:
+        """Join the run if possible. Returns the site's part in it, if the site may and should train
+        this model.
+        """
+        model, headers = received
+        if objection := self._objection_to(model):
+            self.skip_model("refuse", model, f"run {model.run.run_id}: {objection}")
+            return None
+        if not self.check_task(model):
+            return None
+        if used_up := self._gate.used_up("trainings"):
+            self._decline_and_wait(model, used_up)
+            return None
+        if not self._check_import(model):
+            return None
+        part = self._membership.part_in(model)
+        if part is None:
+            self._machine.move("join", model)
+            part = self._membership.join(received)
+        # Error feedback can begin anew, but a strategy's state has its sum at the aggregator.
+        needs_state = state_of(model.plan.asks, None, None)
+        if needs_state and state_for(self._site.states, model, self._client) is None:
+            self._decline_and_wait(model, LOST_STATE)
+            return None
+        self._machine.move("accept", model)
+        return part if part.needs_training(model, headers) else None
+
+    def check_task(self, model: GlobalModel) -> bool:
+        """Choose the task for this model's run. If there is none, tell the aggregator why."""
+        try:
+            self._site.choose_task(model.plan)
+        except UserError as error:
+            self._give_up_task(model, error)
+            return False
+        return True
+
+    def skip_model(self, event: Event, model: GlobalModel, why: str, waits: bool = False) -> None:
+        """End the training process, and log a new reason. waits: go on even without ``stay``."""
+        self._site.task.close()
+        if not (self._stay or waits):
+            raise UserError(why)
+        is_new = why != self._machine.reason
+        self._machine.move(event, model, why)
+        if is_new:
+            _log.warning(
+                f"this site cannot take part, and tries again at the next version or run: {why}"
+            )
+
+    def _objection_to(self, model: GlobalModel) -> str:
+        """Returns why the aggregator or the policy would stop this site's updates, or ""."""
+        user = self._gate.user
+        if model.plan.identity == "broker" and user not in (None, self._client):
+            return (
+                "a site must connect to the broker as the user with the site's name, "
+                f"but this site connects as {user!r}. Write the user {self._client} into the "
+                "broker's URL."
+            )
+        if model.plan.keeps_with_server and model.state_of(self._client) is None:
+            return (
+                "clients keep a state that depends on which updates the aggregator "
+                "has counted. This aggregator does not name the state: the organiser must upgrade."
+            )
+        return self._gate.objection_to(model)
+
+    def _check_import(self, model: GlobalModel) -> bool:
+        """Let a child import the chosen task. If it cannot, tell the aggregator."""
+        try:
+            self._site.task.check(self._site.task_choice.own_plan(model.plan))
+        except Interrupted:
+            raise
+        except UserError as error:
+            self._site.keep_failure("loading", error)
+            self._give_up_task(model, error)
+            return False
+        return True
+
+    def _give_up_task(self, model: GlobalModel, error: UserError) -> None:
+        self._membership.end_part()
+        self._site.drop_task()
+        self._decline(
+            model, describe(error) if isinstance(error, OtherTask) else why_unloaded(error)
+        )
+        # A proposal may still be on its way, and its approval takes a person.
+        awaits_study = isinstance(error, OtherTask) and self._site.task_choice.has_only_studies
+        waits = awaits_study or isinstance(error, ChildLost | NotStarted)
+        self.skip_model("refuse", model, f"run {model.run.run_id}: {describe(error)}", waits)
+
+    def _decline_and_wait(self, model: GlobalModel, why: str) -> None:
+        self._decline(model, why)
+        self.skip_model("refuse", model, f"run {model.run.run_id}: {why}", waits=True)
+
+    def _decline(self, model: GlobalModel, why: str) -> None:
+        """Tell a leader once why this site sends no updates: for its log, and for the ledger."""
+        if not self._machine.decline(model, why):
+            return
+        tell_unable(self._gate, model.run, self._client, why)
+        if not model.asks_for_weights:
+            turn = turn_for(self._client, model)
+            failed = failed_update(turn, self._client, model.version, UserError(why))
+            # A refusal is no result of the study, so it needs no approval and uses none up.
+            choice, self._gate.choice = self._gate.choice, None
+            try:
+                with suppress(Recalled):
+                    self._site.shutdown.submit(Envelope.of(failed))
+            finally:
+                self._gate.choice = choice

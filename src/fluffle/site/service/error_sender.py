@@ -1,0 +1,43 @@
+"""Sends the errors that a site's people have released, each of them once."""
+
+from __future__ import annotations
+
+import time
+
+from fluffle.schemas.study.proposals import ReleasedError
+from fluffle.site.gate.budgets import HOUR_S
+from fluffle.site.gate.gate import Gate
+from fluffle.site.studies.withheld_errors import Failures
+
+
+class ReleaseDesk:
+    """Passes releases on to the audit log and the gate. The log tells what has left already."""
+
+    def __init__(self, gate: Gate, failures: Failures) -> None:
+        self._gate = gate
+        self._failures = failures
+        lines = [entry for entry in gate.recorded("release", "sending") if "error" in entry]
+        self._logged = {entry["error"] for entry in lines}
+        self._sent = {entry["error"] for entry in lines if entry["what"] == "sending"}
+        self._stamp: object = None
+
+    def catch_up(self) -> None:
+        """Call this regularly. While the policy forbids sending, texts wait."""
+        gate = self._gate
+        may_send = gate.has_letterbox and gate.sends_letters
+        # Each withheld letter gets a line in the audit log, so it is tried only once in an hour.
+        stamp = self._failures.stamp(), gate.policy_changes, may_send, time.time() // HOUR_S
+        if stamp == self._stamp:
+            return
+        self._stamp = stamp
+        for release in self._failures.releases():
+            one = release.failure
+            if one.id not in self._logged:
+                who = release.model_dump(exclude={"failure"})
+                gate.record("release", study=one.study, error=one.id, **who)
+                self._logged.add(one.id)
+            if one.id in self._sent or not may_send:
+                continue
+            letter = ReleasedError(study=one.study, run_id=one.run_id, text=one.text)
+            if gate.send_letter(letter, study=one.study, error=one.id, by=release.by):
+                self._sent.add(one.id)

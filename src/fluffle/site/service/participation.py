@@ -1,0 +1,269 @@
+"""A site's part in one run: its trainings, its answers, and the verdicts on them."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any
+
+from fluffle.base.errors import contained, describe
+from fluffle.base.sizes import human_bytes
+from fluffle.broker import Envelope
+from fluffle.schemas import Assignment, GlobalModel, Message, RunStamp, UserError
+from fluffle.schemas.decoded_headers import ModelHeaders
+from fluffle.schemas.messages import resident_update_id
+from fluffle.schemas.weights.rounded_model import as_received
+from fluffle.schemas.wire.headers import LOST_VERSION
+from fluffle.schemas.wire.rejection_reasons import REASONS
+from fluffle.schemas.wire.verdict_headers import COUNTED, loss_text
+from fluffle.site.measurements.contribution import LOST, Contribution
+from fluffle.site.measurements.held_out_metrics import HeldOut, to_share
+from fluffle.site.service.context import SiteContext
+from fluffle.site.service.counted_states import CountedStates
+from fluffle.site.service.earlier import is_stale_without_verdict
+from fluffle.site.service.training import Training, train
+from fluffle.site.service.when_to_train import (
+    NO_ATTEMPT,
+    Attempt,
+    SentUpdate,
+    last_answered,
+    needs_training,
+)
+from fluffle.site.training_process.process import ChildLost, Interrupted, NotStarted, TaskFailed
+from fluffle.worker.services.turn import Action, Fetch, Report, Submit, Train, drive, turn_of
+from fluffle.worker.services.turn_answers import failed_update
+
+_log = logging.getLogger(__name__)
+
+#: In this number of seconds, the log shows only the first rejections for each reason.
+_REJECTED_EVERY_S = 600.0
+_DETAILS = "the site's log has the details"
+
+
+class CannotLoad(UserError):
+    """The site cannot read its data or its task. The aggregator has been told."""
+
+
+def why_unloaded(error: UserError) -> str:
+    """Returns what the aggregator hears if the task cannot be loaded."""
+    if isinstance(error, NotStarted):
+        return f"the site's job or sandbox did not start; {_DETAILS}"
+    return f"the site cannot read its data or its task; {_DETAILS}"
+
+
+def turn_for(client: str, model: GlobalModel) -> Assignment:
+    """Returns the turn that a site gives itself for this model."""
+    return Assignment(
+        run=model.run,
+        assignment_id=resident_update_id(model.run.run_id, client, model.version, model.attempt),
+        client=client,
+        turn=model.attempt + 1,
+        version=model.version,
+        after=model.state_of(client),
+    )
+
+
+class Participation:
+    """Begins when a run admits the site, and ends with the run or with the task's approval."""
+
+    def __init__(
+        self,
+        site: SiteContext,
+        run_id: str,
+        headers: ModelHeaders,
+        stay: bool,
+        on_turn: Callable[[Message | None], None],
+    ) -> None:
+        """headers: those of the model with which the site begins."""
+        self.contribution = Contribution(run_id)
+        self._site = site
+        self._gate = site.gate
+        self._stay = stay
+        self._on_turn = on_turn
+        #: The last attempt that needs no more training.
+        self._answered = NO_ATTEMPT
+        #: How many of the received bytes the site's updates have reported.
+        self._reported_bytes = 0
+        self._last_sent: SentUpdate | None = None
+        #: The leader of the last model, and its version. The audit log has those of earlier starts.
+        self._leader: RunStamp | None = None
+        self._version = self._version_before_start(headers)
+        #: The newest version that the present leader lacks; 0 if it lacks none.
+        self._lost_version = 0
+
+    @property
+    def loss_headers(self) -> dict[str, int]:
+        """What tells the present leader that it lacks versions."""
+        return {LOST_VERSION: self._lost_version} if self._lost_version else {}
+
+    def needs_training(self, model: GlobalModel, headers: ModelHeaders) -> bool:
+        """Returns whether the site owes an answer to this model."""
+        self._answered = last_answered(self._site.client, model, headers, self._answered)
+        sent = self._last_sent
+        pending = sent if sent and sent.turn.assignment_id in self.contribution.open else None
+        return needs_training(model, headers, self._answered, pending)
+
+    def contribute(self, model: GlobalModel, is_approved: Callable[[GlobalModel], bool]) -> bool:
+        """Train, and send the answer. Returns False if the policy has withheld the update.
+
+        is_approved: asked after the training. Raises: CannotLoad, Interrupted, UserError, Recalled,
+        Closed.
+        """
+        turn = turn_for(self._site.client, model)
+        own = model.model_copy(update={"plan": self._site.task_choice.own_plan(model.plan)})
+        try:
+            self._site.task.open(own.plan)
+        except (ChildLost, Interrupted) as error:
+            self._failed(turn, error)
+            return True
+        except UserError as error:
+            self._site.keep_failure("loading", error)
+            self._report_failure(turn, why_unloaded(error))
+            raise CannotLoad(describe(error)) from error
+        started = time.perf_counter()
+        withheld = self.contribution.withheld
+        training: Training
+
+        def do(step: Action) -> Any:
+            nonlocal training
+            match step:
+                case Fetch():
+                    return as_received(own)
+                case Train():
+                    try:
+                        training = self._train(step)
+                    except BaseException as error:  # the site skips only this version
+                        return contained(error)
+                    return training.update
+                case Submit() if is_approved(model):
+                    self.share(model, training.of_global)
+                    self._send(turn, training, started)
+                case Report(failure):
+                    self._failed(turn, failure)
+
+        states = CountedStates(self._site.states, own, turn.client)
+        is_new_state = own.plan.keeps_with_server and not states.is_saved()
+        drive(turn_of(turn), do)
+        if is_new_state and self.contribution.withheld > withheld:
+            states.drop()  # or the organiser could name it, and get what the policy has withheld
+        return self.contribution.withheld == withheld
+
+    def count_received(self) -> None:
+        """Add the models that have arrived to the contribution."""
+        self.contribution.bytes_down += self._site.take_received()
+
+    def _train(self, step: Train) -> Training:
+        self.count_received()
+        training = train(self._site, step, self.contribution.bytes_down - self._reported_bytes)
+        self._reported_bytes = self.contribution.bytes_down
+        if metric := training.metric:
+            before = training.of_global.metrics[metric]
+            self.contribution.measured(metric, before, training.of_local[metric])
+        return training
+
+    def _send(self, turn: Assignment, training: Training, started: float) -> None:
+        before = self._newest_headers(turn.run)
+        if size := self._submit(turn, training.update):
+            self.contribution.add(training.update, size)
+            newest = self._newest_headers(turn.run)
+            self._last_sent = SentUpdate(turn, newest.order.version if newest else turn.version)
+            passed = time.perf_counter() - started
+            _log.info(f"{training}; {human_bytes(size)} sent, {passed:.1f} s in total")
+            if is_stale_without_verdict(turn, before, newest):
+                _warn_of_rejection(turn.assignment_id, "too_stale")
+        else:
+            self.contribution.withheld += 1
+
+    def share(self, model: GlobalModel, measured: HeldOut) -> None:
+        """Send a version's results on held-out examples, if the policy allows it."""
+        newest = self._newest_headers(model.run)
+        if evaluation := to_share(measured, model, newest, self._site.client, self._gate.policy):
+            before = self._gate.bytes_up
+            self._site.shutdown.submit(Envelope.of(evaluation))
+            self.contribution.bytes_up += self._gate.bytes_up - before
+
+    def hear_verdicts(self, model: GlobalModel, headers: ModelHeaders) -> None:
+        """Log what this model says about this site's updates."""
+        if headers.run_id != self.contribution.run_id:
+            return
+        if model.run != self._leader:
+            self._leader = model.run
+            self._hear_of_loss(headers.resumed_from)
+        self._version = model.version
+        for update_id, verdict in self.contribution.hear(headers.verdicts, model.version).items():
+            self._gate.record("verdict", message_id=update_id, state=verdict)
+            if verdict != COUNTED:
+                _warn_of_rejection(update_id, verdict)
+
+    def _hear_of_loss(self, resumed_from: int | None) -> None:
+        self._lost_version = 0
+        if resumed_from is None or resumed_from >= self._version:
+            return
+        self._lost_version = self._version
+        self._answered = NO_ATTEMPT
+        why = loss_text(resumed_from, self._version)
+        _log.warning(why)
+        self._gate.record(LOST, run_id=self.contribution.run_id, version=resumed_from, why=why)
+        for update_id in self.contribution.lose_after(resumed_from):
+            self._gate.record("verdict", message_id=update_id, state=LOST)
+
+    def _version_before_start(self, headers: ModelHeaders) -> int:
+        """Returns the last version that an earlier leader has sent, if no loss is logged since."""
+        if headers.resumed_from is None:
+            return 0
+        version = 0
+        for entry in self._gate.recorded("received", LOST):
+            if entry.get("run_id") != self.contribution.run_id:
+                continue
+            if entry.get("leader") != [headers.order.run_started, headers.order.epoch]:
+                version = entry.get("version", 0)
+        return version
+
+    def _failed(self, turn: Assignment, error: BaseException) -> None:
+        if isinstance(error, Interrupted):
+            raise error
+        self._site.keep_failure("training", error)
+        kind = error.kind if isinstance(error, TaskFailed) else type(error).__name__
+        self._report_failure(turn, f"{kind} at the site; {_DETAILS}")
+        why = describe(error)
+        # An error in the first training is a mistake in the set-up, but a new child may succeed.
+        gets_new_child = isinstance(error, ChildLost | NotStarted)
+        if not (self.contribution.updates or self._stay or gets_new_child):
+            raise UserError(f"cannot train on this site's data: {why}") from error
+        _log.warning(f"version {turn.version}: the training failed: {why}")
+
+    def _report_failure(self, turn: Assignment, reason: str) -> None:
+        failed = failed_update(turn, self._site.client, turn.version, UserError(reason))
+        self.contribution.bytes_up += self._submit(turn, failed)
+        self.contribution.failures += 1
+
+    def _submit(self, turn: Assignment, answer: Message) -> int:
+        """Send an answer, and wait until the broker has confirmed it. Returns the number of bytes
+        that were sent; 0 if the gate has withheld it.
+        """
+        before = self._gate.bytes_up
+        self._site.shutdown.submit(Envelope.of(answer, self.loss_headers))
+        self._on_turn(answer)
+        if self._gate.bytes_up == before:
+            return 0
+        self._answered = Attempt(turn.version, turn.turn - 1)
+        newest = self._newest_headers(turn.run)
+        if newest is not None and newest.order.version == turn.version:
+            # The answer is also valid for a newer attempt at this version that arrived meanwhile.
+            self._answered = max(self._answered, Attempt(turn.version, newest.order.attempt))
+        return self._gate.bytes_up - before
+
+    def _newest_headers(self, run: RunStamp) -> ModelHeaders | None:
+        """Returns the newest model's headers, or None if that model belongs to another run."""
+        envelope = self._gate.newest_model()
+        newest = ModelHeaders.of(envelope.headers) if envelope else None
+        return newest if newest and newest.run_id == run.run_id else None
+
+
+def _warn_of_rejection(update_id: str, verdict: str) -> None:
+    _log.warning(
+        f"the update {update_id} was not counted ({verdict}: "
+        f"{REASONS.get(verdict, 'a reason of a newer release')})",
+        extra={"kind": verdict, "every_s": _REJECTED_EVERY_S},
+    )

@@ -1,0 +1,102 @@
+"""Tells the aggregator that a site is at work, and for how long this work has not moved."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from fluffle.broker import Closed, Envelope
+from fluffle.schemas import Event, RunStamp, UserError
+from fluffle.schemas.hang_timeout import SITE_WARNING_S
+from fluffle.site.gate.gate import Gate
+from fluffle.worker.services.hang_watchdog import Patience, Watch
+from fluffle.worker.services.heartbeats import LONG_S, OFTEN_S
+from fluffle.worker.training.progress import Stretch, beating
+
+_log = logging.getLogger(__name__)
+
+_REMEDY = (
+    "If this is longer than it should take, check the code and the drive with the data, then stop "
+    "the site and start it again."
+)
+
+
+class Reports:
+    """Watches the work of a site's thread."""
+
+    def __init__(
+        self, gate: Gate, client: str, stop: threading.Event, abandon: Callable[[], None]
+    ) -> None:
+        """stop: set when the site should stop.
+        abandon: called in another thread if the site should stop, but its work stands still.
+        """
+        self._gate = gate
+        self._client = client
+        self._stop = stop
+        self._abandon = abandon
+        self._run_id = ""
+        self._patience = Patience(SITE_WARNING_S, _REMEDY)
+        self._watch: Watch | None = None
+
+    @property
+    def standstill(self) -> str:
+        """As ``Watch.standstill``."""
+        watch = self._watch
+        return watch.standstill if watch else ""
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the work waits for the job of the site's launcher."""
+        watch = self._watch
+        return watch is not None and watch.pulse.stretch is Stretch.QUEUE
+
+    @contextmanager
+    def during(self, run: RunStamp, version: int) -> Iterator[None]:
+        """Inside this context, another thread reports this thread's work, unless it is short."""
+        if run.run_id != self._run_id:
+            self._run_id = run.run_id
+            self._patience.forget()
+        done = threading.Event()
+        with beating() as pulse:
+            watch = self._watch = Watch(pulse, f"version {version}", self._patience)
+            thread = threading.Thread(
+                target=self._report, args=(run, watch, done), name="reports", daemon=True
+            )
+            thread.start()
+            try:
+                yield
+            finally:
+                done.set()
+                thread.join()
+                watch.end()
+
+    def name_version(self, version: int) -> None:
+        """Name this version in the log, because a download may bring a newer one."""
+        assert self._watch is not None, "only called during the work"
+        self._watch.subject = f"version {version}"
+
+    def _report(self, run: RunStamp, watch: Watch, done: threading.Event) -> None:
+        event = Event(run=run, kind="training", worker=self._client, client=self._client, slots=1)
+        pause_s = LONG_S
+        is_logged = False
+        while not done.wait(pause_s):
+            pause_s = OFTEN_S
+            transfer = self._gate.progress()
+            stillness = watch.look(transfer)
+            if watch.standstill and self._stop.is_set():
+                self._leave(run)
+                return
+            # A download that stands still is no work, so that a lost model is published again.
+            if watch.pulse.stretch is not Stretch.DOWNLOAD or transfer:
+                with suppress(Closed, UserError):  # the site's own thread meets the same error
+                    is_logged |= self._gate.report(
+                        event, stillness, watch.without_computation(), is_logged, self.is_queued
+                    )
+
+    def _leave(self, run: RunStamp) -> None:
+        _log.warning("the site stops without an answer, because its work shows no progress")
+        with suppress(Closed, UserError):
+            self._gate.emit(Envelope.of(Event(run=run, kind="left", worker=self._client)))
+        self._abandon()

@@ -1,0 +1,246 @@
+"""The service of a site. It trains on its own data, with one turn for each new
+version.
+
+    wait ──a model──┬─ of a run that is over: measure and store it; leave, or wait for the next run
+      ^             ├─ that the organiser has chosen: measure it, and answer with a letter
+      │             ├─ does not admit this site: log why; leave, or keep waiting
+      │             ├─ of a task that is not approved: tell the aggregator; leave, or keep waiting
+      │             ├─ without weights, or already answered: keep waiting
+      │             └─ else: download ─> measure ─> train ─> measure ─> submit, confirmed
+      └──────────────────────────────────────────────────────────────────────────────┘
+
+``state_machine`` has the service's states. ``eligibility`` decides whether the site may train,
+``membership`` joins and leaves runs, and ``run_end`` handles the models of a run that is over.
+
+An update has tensors of the model's shapes, the number of training examples, the training's loss
+and metrics, times and sizes. Results on held-out examples and statistics leave the site only if its
+policy allows them. The texts of errors stay at the site unless a person releases one, and the
+aggregator learns only the kind of failure.
+
+While the broker is away, the site keeps trying to reconnect, and an update waits for its confirm. A
+restarted site trains the current version. If the site has already sent an update for this version,
+both updates have the same id, and the aggregator counts only one of them. The state that the plan
+keeps (personal layers, the optimizer's state) never leaves the site, and survives a restart exactly
+(``fluffle.site.service.personal_states``).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from fluffle.base.errors import describe
+from fluffle.broker import Envelope, Recalled
+from fluffle.schemas import GlobalModel, Message, Plan, Tensors, UserError
+from fluffle.schemas.study.proposals import Proposal, Retraction
+from fluffle.schemas.study.statistics import StatisticsRequest
+from fluffle.site.gate.gate import Gate
+from fluffle.site.measurements.train_test_overlap import Overlap
+from fluffle.site.service.context import SiteContext
+from fluffle.site.service.eligibility import Eligibility
+from fluffle.site.service.error_sender import ReleaseDesk
+from fluffle.site.service.membership import Membership
+from fluffle.site.service.participation import CannotLoad, Participation
+from fluffle.site.service.progress_reports import Reports
+from fluffle.site.service.proposal_handler import StudyDesk
+from fluffle.site.service.run_end import SiteRunEnd
+from fluffle.site.service.state_machine import RETRYING, SiteStateMachine
+from fluffle.site.service.statistics_handler import answer_request
+from fluffle.site.studies.store import Studies
+from fluffle.site.studies.task_choice import TaskChoice
+from fluffle.site.studies.withheld_errors import Failures
+from fluffle.site.training_process.launcher import Launches
+from fluffle.site.training_process.process import Interrupted, NotStarted
+from fluffle.site.training_process.protocol import Source
+from fluffle.site.training_process.trainer_proxy import ChildTrainer
+from fluffle.worker.services.client_state_store import ClientStates
+from fluffle.worker.services.model_receiver import ReceivedModel, models
+from fluffle.worker.services.shutdown import Service
+from fluffle.worker.training.progress import Stretch, begin
+
+_log = logging.getLogger(__name__)
+
+#: The secret of sites that have no file for it.
+_SECRET = os.urandom(32)
+
+
+class ResidentService(Service):
+    """A site's service. For every version, the service trains once on the site's data, until the
+    run ends or ``stop`` is called.
+    """
+
+    def __init__(
+        self,
+        gate: Gate,
+        client: str,
+        *,
+        stay: bool = False,
+        states: ClientStates | None = None,
+        models_folder: Path | None = None,
+        studies: Studies | None = None,
+        secret: bytes = _SECRET,
+        on_model: Callable[[GlobalModel, int], None] = lambda model, size: None,
+        on_turn: Callable[[Message | None], None] = lambda answer: None,
+        abandon: Callable[[], None] = lambda: None,
+        own: Source | None = None,
+        launches: Launches | None = None,
+    ) -> None:
+        """gate: checks, masks, logs and sends the messages of this site.
+        stay: wait for the next run when a run ends or does not admit this site.
+        states: stores the state that the plan asks the site to keep. By default, this state is lost
+        when the process ends.
+        models_folder: where the site stores the last version of each run. Default: nowhere.
+        studies: the site's studies. Without them, the site trains only its own task.
+        secret: fixes the random numbers of trainings, and the noise of statistics.
+        on_model: called with every model or notice, and the bytes received since the last one.
+        on_turn: called with every answer that was sent.
+        abandon: ends the process. Called in another thread if the work hangs after ``stop``.
+        own: the site's own task. Default: the task of this process.
+        launches: starts the processes that run a task's code. Default: on this machine.
+        """
+        self._gate = gate
+        self._client = client
+        self._on_model = on_model
+        self._desk = StudyDesk(gate, studies, client) if studies else None
+        failures = Failures(studies) if studies else None
+        self._releases = ReleaseDesk(gate, failures) if failures else None
+        task_choice = TaskChoice(lambda: gate.policy, studies, own)
+        if studies:
+            gate.submit_only_if(task_choice.is_still_allowed)
+        self._site = SiteContext(
+            gate,
+            client,
+            task_choice,
+            states or ClientStates(),
+            secret,
+            launches or Launches(),
+            Overlap(models_folder and models_folder.with_name(f".{models_folder.name}-trained")),
+            failures,
+        )
+        self._shutdown = self._site.shutdown
+        self._reports = Reports(gate, client, self._shutdown.told, abandon)
+        self._machine = SiteStateMachine()
+        self._membership = Membership(self._site, stay, on_turn)
+        self._eligibility = Eligibility(self._site, self._machine, self._membership, stay)
+        self._run_end = SiteRunEnd(self._site, self._machine, self._membership, stay, models_folder)
+
+    @property
+    def activity(self) -> str:
+        """What the site does now, as the end of a sentence. For any thread."""
+        if self._reports.is_queued:
+            return Stretch.QUEUE.value
+        if standstill := self._reports.standstill:
+            return f"{self._machine.activity}, but {standstill}"
+        closed = self._gate.why_closed
+        return f"waits, because {closed}" if closed else self._machine.activity
+
+    def first_weights(self, plan: Plan) -> Tensors:
+        """Returns weights for a check of the site's own task. Raises: UserError if it fails."""
+        return ChildTrainer(self._site.task, self._site.task_choice.own_plan(plan)).initial()
+
+    def close(self) -> None:
+        """End the training process. ``run`` does this at its end."""
+        self._site.task.close()
+
+    def _watch_models(self) -> None:
+        _log.info(f"{self._client} waits for a model")
+        machine = self._machine
+        newest: ReceivedModel | None = None
+        has_news = False
+        policy_changes = 0
+        try:
+            for arrived in models(self._gate, self._client, self._shutdown.told):
+                if machine.has_timed_out("unlisted"):
+                    raise UserError(machine.reason)
+                self._site.end_withdrawn_child()
+                if self._releases is not None:
+                    self._releases.catch_up()
+                has_news |= self._desk is not None and self._desk.catch_up()
+                has_news |= policy_changes != self._gate.policy_changes
+                policy_changes = self._gate.policy_changes
+                if has_news and self._gate.is_open:
+                    has_news = False
+                    if arrived is None and newest and machine.state in RETRYING:
+                        self._take_part(newest)
+                # Letters come first, because one may propose the study of this model.
+                while not self._shutdown.told.is_set() and (letter := self._gate.receive_letter()):
+                    self._on_letter(letter)
+                if arrived is not None:
+                    newest, size = arrived
+                    if self._on_model_arrived(newest, size):
+                        return
+                is_over = machine.has_timed_out("awaiting best")
+                if is_over and newest and self._run_end.end_run(newest.model):
+                    return
+        finally:
+            self.close()
+            self._membership.leave()
+
+    def _on_letter(self, envelope: Envelope) -> None:
+        """Handle a letter of the organiser. The audit log already has it."""
+        if request := StatisticsRequest.of(envelope):
+            answer_request(request, self._site)
+        elif self._desk is not None and (proposal := Proposal.of(envelope)):
+            self._desk.receive(proposal)
+        elif self._desk is not None and (retraction := Retraction.of(envelope)):
+            self._desk.retract(retraction)
+        else:
+            _log.info(f"ignored a letter of type {envelope.type}, which this release cannot read")
+
+    def _on_model_arrived(self, received: ReceivedModel, size: int) -> bool:
+        """Returns True if the service should end."""
+        model = received.model
+        self._on_model(model, size)
+        if model.plan.assessed_by is not None:
+            return self._run_end.on_assessment(received)
+        self._membership.on_model(received)
+        if self._desk is not None:
+            self._desk.note_leader(model.run)
+        if model.final:
+            return self._run_end.on_final(received)
+        if self._client in (model.plan.task.validators or ()):
+            self._machine.move("validate", model)
+        elif self._eligibility.check_list(model):
+            self._take_part(received)
+        return False
+
+    def _take_part(self, received: ReceivedModel) -> None:
+        model = received.model
+        self._machine.move("admit", model)
+        try:
+            with self._reports.during(model.run, model.version):  # loading libraries is work, too
+                self._download_and_train(received)
+        except Interrupted as why:
+            _log.info(f"version {model.version}: the training process was ended, because {why}")
+            self._eligibility.check_task(model)  # tells the aggregator of a withdrawal
+
+    def _download_and_train(self, received: ReceivedModel) -> None:
+        part = self._eligibility.check_model(received)
+        if part is None:
+            return
+        begin(Stretch.DOWNLOAD)
+        whole = self._site.with_weights(received)
+        begin(Stretch.LOADING)
+        if whole is None or whole.model.final or not whole.model.plan.admits(self._client):
+            return
+        # During a download, the policy or an approval may have changed.
+        if whole is received or self._eligibility.check_model(whole):
+            self._reports.name_version(whole.model.version)
+            self._train(part, whole.model)
+
+    def _train(self, part: Participation, model: GlobalModel) -> None:
+        self._machine.move("train", model)
+        try:
+            was_allowed = part.contribute(model, self._eligibility.check_task)
+            self._machine.move("answer" if was_allowed else "withhold", model)
+        except CannotLoad as error:
+            waits = isinstance(error.__cause__, NotStarted)
+            self._eligibility.skip_model("exclude", model, describe(error), waits)
+        except Recalled:
+            _log.info(
+                f"the answer to version {model.version} is recalled, because the approval "
+                "ended while it waited for the broker"
+            )
+            self._eligibility.check_task(model)  # tells the aggregator

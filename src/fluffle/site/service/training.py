@@ -1,0 +1,108 @@
+"""One training at a site, with the measurements before and after it."""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import time
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from fluffle.schemas import ClientUpdate, GlobalModel, Tensors, tensors_sha256
+from fluffle.site.measurements.contribution import shown
+from fluffle.site.measurements.held_out_metrics import HeldOut, measure
+from fluffle.site.service.context import SiteContext
+from fluffle.site.service.counted_states import CountedStates
+from fluffle.site.service.personal_states import SiteStates, state_for
+from fluffle.site.training_process.trainer_proxy import ChildTrainer
+from fluffle.worker.services.masker import masked_later
+from fluffle.worker.services.turn import Train
+from fluffle.worker.services.turn_answers import make_update
+from fluffle.worker.services.unchanged_weights import warn_if_unchanged, why_unchanged
+from fluffle.worker.training.interface import Scope
+from fluffle.worker.training.progress import Stretch, begin
+
+_log = logging.getLogger(__name__)
+
+
+class Training(NamedTuple):
+    """The results of one training."""
+
+    update: ClientUpdate
+    examples: int
+    #: The results of the global and of the trained model on the site's held-out examples.
+    of_global: HeldOut
+    of_local: dict[str, float]
+
+    @property
+    def metric(self) -> str | None:
+        """The metric by which the log compares both models."""
+        both = self.of_global.metrics.keys() & self.of_local if self.of_global.examples else ()
+        return next((name for name in ("accuracy", "loss") if name in both), None)
+
+    def __str__(self) -> str:
+        line = f"version {self.update.base_version}: trained on {self.examples:,} examples"
+        if metric := self.metric:
+            line += (
+                f"; {metric} on {self.of_global.examples:,} held-out examples: "
+                f"global model {shown(metric, self.of_global.metrics[metric])}, "
+                f"local model {shown(metric, self.of_local[metric])}"
+            )
+        return line
+
+
+def train(site: SiteContext, step: Train, received_bytes: int) -> Training:
+    """Train one version, and save the state that the plan keeps. Raises: the task's errors."""
+    started = time.perf_counter()
+    model = step.model
+    trainer = ChildTrainer(site.task, model.plan)
+    state = _load(site, model) if model.plan.keeps_state else None
+    scope = Scope(model.version, at_site=True, state=state)
+    begin(Stretch.MEASURING_GLOBAL)
+    of_global = measure(trainer, model.tensors, scope, site.gate.policy)
+    of_global = of_global._replace(overlap=site.overlap.finding)
+    seed = seed_for(site.secret, model)
+    begin(Stretch.TRAINING)
+    trained = trainer.train(step.base, replace(step.job(state), own_seed=seed))
+    warn_if_unchanged(step, why_unchanged(step, trained))
+    begin(Stretch.MEASURING_LOCAL)
+    of_local, _ = trainer.evaluate(trained.tensors, replace(scope, state=trained.state))
+    begin(Stretch.ENCODING)
+    facts = {
+        "worker": site.client,
+        "slot_s": time.perf_counter() - started,
+        "received_bytes": received_bytes,
+    }
+    plan = model.plan.model_copy(update={"seed": seed})  # for steps such as random_k
+    step = replace(step, model=model.model_copy(update={"plan": plan}))
+    update, kept = make_update(step, trained, state, facts, np.random.default_rng, masked_later)
+    if model.plan.keeps_with_server:
+        update = CountedStates(site.states, model, site.client).save(update, kept)
+    elif model.plan.keeps_state:
+        states = SiteStates(site.states, model.run.run_id, site.client)
+        states.save((model.version, model.attempt), kept)
+    return Training(update, trained.examples, of_global, of_local)
+
+
+def seed_for(secret: bytes, model: GlobalModel) -> int:
+    """Returns the secret seed of a training. It is the same after a restart. Other weights get
+    another seed, so the organiser cannot make a task repeat its noise and subtract it.
+    """
+    about = f"training {model.run.run_id} {tensors_sha256(model.tensors)}"
+    return int.from_bytes(hmac.digest(secret, about.encode(), "sha256"))
+
+
+def _load(site: SiteContext, model: GlobalModel) -> Tensors | None:
+    state = state_for(site.states, model, site.client)
+    if state is None:
+        _log.warning(
+            f"version {model.version}: the earlier state of {site.client} is missing, so "
+            f"{site.client} starts with a new state."
+        )
+    elif not state:
+        _log.info(
+            f"{site.client} has no saved state for this run yet, and starts with a new state."
+        )
+    return state

@@ -1,0 +1,280 @@
+"""The folder of a site: its settings, secrets, policy and log.
+
+    site.toml          name, broker, federation, task and data
+    policy.toml        what runs may require (``fluffle.site.policy.rules``)
+    password           the password of the site's user on the broker
+    proxy-password     the password for the HTTP proxy, if it needs one
+    key.pem, cert.pem  the site's key and certificate, if it has them (``fluffle.site.setup.certificates``)
+    ca.pem             the trusted certificate authority, if the invitation contained one
+    signing.key        signs updates in secure aggregation; created by ``fluffle site check``
+    secret.key         fixes the random numbers of trainings, and the noise of statistics
+    page.key           the secret in the next link of ``fluffle site page``
+    mapping.toml       the site's own names, codes and units (``fluffle.schemas.metadata.column_mapping``)
+    audit.jsonl        what the site received and sent (``fluffle.site.audit_log``)
+    studies/           proposed studies, and the decisions (``fluffle.site.studies.store``)
+    clients/           the state that the site keeps between trainings, such as personal layers
+    federations/NAME/  the audit log, studies, state and models of each further federation
+
+An invitation is one JSON file from the organiser. An invitation with a password must be sent over
+a secure channel. If the invitation has no password, the site creates its own key.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from dataclasses import asdict, dataclass, fields, replace
+from importlib.resources import files
+from pathlib import Path
+
+from fluffle.base.key_file import private_key
+from fluffle.base.output_files import trying_to
+from fluffle.base.toml_file import SLASHES, read_toml
+from fluffle.broker.topology import MAX_FEDERATIONS, Topology
+from fluffle.schemas import UserError
+from fluffle.schemas.secure_masks import require_cryptography
+from fluffle.site.setup.earlier import path_in
+
+SITE = "site.toml"
+POLICY = "policy.toml"
+PASSWORD = "password"
+CA = "ca.pem"
+AUDIT = "audit.jsonl"
+PROXY_PASSWORD = "proxy-password"
+SECRET = "secret.key"
+PAGE_KEY = "page.key"
+FEDERATIONS = "federations"
+SIGNING_KEY = "signing.key"
+#: The site's key, a new key that has no certificate yet, and the certificate.
+KEY = "key.pem"
+NEW_KEY = "key.pem.new"
+CERTIFICATE = "cert.pem"
+#: The type of every invitation file.
+KIND = "fluffle-invitation"
+
+
+@dataclass
+class Invitation:
+    """The file that an organiser sends to a new site, with what the site needs to connect."""
+
+    name: str
+    broker: str
+    federation: str
+    password: str
+    ca: str = ""
+    policy: str = ""
+    #: Whether the site creates a key and gets a certificate instead of a password.
+    certificate: bool = False
+
+    def write(self, path: Path) -> None:
+        """Write the file so that only you can read it."""
+        text = json.dumps({"kind": KIND, **asdict(self)}, indent=1) + "\n"
+        write_file(path, text, private=True)
+
+    @classmethod
+    def read(cls, path: Path) -> Invitation:
+        """Reads an invitation from a file."""
+        try:
+            with trying_to(f"read {path}"):
+                found = json.loads(path.read_text(encoding="utf-8"))
+            if found.pop("kind") != KIND:
+                raise ValueError
+            made = cls(**found)
+        except (ValueError, KeyError, TypeError, AttributeError):
+            raise UserError(
+                f"{path} is not an invitation. `fluffle site invite` creates an invitation."
+            ) from None
+        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", str(made.name)):
+            raise UserError(
+                f"{path} is not a valid invitation: {str(made.name)[:64]!r} is not a valid name"
+            )
+        return made
+
+
+@dataclass
+class SiteFolder:
+    """A site's settings and the paths of its files."""
+
+    folder: Path
+    name: str
+    broker: str
+    federation: str = "fluffle"
+    task: str = ""
+    data: str = ""
+    #: ``http://user@host:3128`` if the site needs a proxy.
+    proxy: str = ""
+    #: The words before the command of the training process, such as ``srun``, and its Python.
+    launcher: str = ""
+    python: str = ""
+
+    @classmethod
+    def make(
+        cls, folder: Path, invitation: Invitation, data: str = "", sandbox: bool = True
+    ) -> SiteFolder:
+        """Create the folder, or use an empty one. data: where the data are.
+
+        sandbox: the value of this key, if the invitation has no policy.
+        """
+        if folder.exists() and any(folder.iterdir()):
+            raise UserError(f"{folder} is not empty. Choose a new folder for the site.")
+        site = cls(folder, invitation.name, invitation.broker, invitation.federation)
+        with trying_to(f"create {folder}"):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        settings = {"name": site.name, "broker": site.broker, "federation": site.federation}
+        quoted = {key: json.dumps(text) for key, text in {**settings, "data": data}.items()}
+        write_file(folder / SITE, filled(SITE, **quoted))
+        usual_policy = filled(POLICY, sandbox=json.dumps(sandbox))
+        write_file(folder / POLICY, invitation.policy or usual_policy)
+        if invitation.password:
+            write_file(folder / PASSWORD, f"{invitation.password}\n", private=True)
+        if invitation.ca:
+            write_file(folder / CA, invitation.ca)
+        return site
+
+    @classmethod
+    def read(cls, folder: Path) -> SiteFolder:
+        """Returns the site in a folder."""
+        path = folder / SITE
+        keys = read_toml(
+            path, f"there is no file {path}. `fluffle site init` creates a site's folder."
+        )
+        known = [field.name for field in fields(cls) if field.name != "folder"]
+        if unknown := [key for key in keys if key not in known]:
+            raise UserError(f"{path}: unknown key {unknown[0]}. Allowed: {', '.join(known)}")
+        if missing := [key for key in ("name", "broker") if not keys.get(key)]:
+            raise UserError(f"{path} has no {missing[0]}. The invitation contains this value.")
+        if not all(isinstance(text, str) for text in keys.values()):
+            raise UserError(f"{path}: put every value in quotes")
+        for key in ("task", "data"):
+            # TOML reads the \t of "data\train" as a tab.
+            if any(character in keys.get(key, "") for character in "\b\t\n\f\r"):
+                raise UserError(f"{path}: {key} has a tab or another control character: {SLASHES}")
+        return cls(folder, **keys)
+
+    @property
+    def federations(self) -> list[str]:
+        """The federation of ``site.toml``, and then those of later invitations."""
+        further = sorted(path.name for path in self.folder.glob(f"{FEDERATIONS}/*/"))
+        return list(dict.fromkeys([self.federation, *further]))
+
+    def records(self, federation: str) -> Path:
+        """Returns the folder with the audit log, the studies and the models of a federation."""
+        is_first = federation == self.federation
+        return self.folder if is_first else self.folder / FEDERATIONS / federation
+
+    def renew(self, invitation: Invitation) -> bool:
+        """Take the password of a redrawn invitation. Returns False if it is for another site or a
+        further federation, or has no new password.
+        """
+        is_own = (invitation.name, invitation.broker) == (self.name, self.broker)
+        if not (is_own and invitation.federation in self.federations and invitation.password):
+            return False
+        file = self.folder / PASSWORD
+        with trying_to(f"read {file}"):
+            if file.exists() and file.read_bytes().strip() == invitation.password.encode():
+                return False
+        write_file(file, f"{invitation.password}\n", private=True)
+        return True
+
+    def add(self, invitation: Invitation) -> None:
+        """Accept an invitation to a further federation."""
+        federation = Topology(invitation.federation).federation
+        if (invitation.name, invitation.broker) != (self.name, self.broker):
+            other = f"the site {self.name}" if invitation.name != self.name else "another broker"
+            raise UserError(
+                f"{self.folder} is not empty: it is for {other}. Choose a new folder for the site."
+            )
+        if federation in self.federations:
+            raise UserError(
+                f"{self.folder} already has the site {self.name}, so nothing was changed. To "
+                f"connect it, run fluffle site join {self.folder}"
+            )
+        if len(self.federations) >= MAX_FEDERATIONS:
+            raise UserError(
+                f"A site takes part in at most {MAX_FEDERATIONS} federations. Move one out of "
+                f"{self.folder / FEDERATIONS}."
+            )
+        with trying_to(f"create {self.records(federation)}"):
+            self.records(federation).mkdir(parents=True)
+
+    def placed(self) -> SiteFolder:
+        """Returns the site with full paths of its task file and its data."""
+        file, _, name = self.task.rpartition(":")
+        task = f"{path_in(self.folder / SITE, 'task', file)}:{name}" if file else self.task
+        data = str(path_in(self.folder / SITE, "data", self.data)) if self.data else ""
+        return replace(self, task=task, data=data)
+
+    @property
+    def url(self) -> str:
+        """The broker's URL, with the names of the files that contain secrets."""
+        from fluffle.broker.rabbitmq.amqp.broker_url import completed
+
+        def there(name: str) -> Path | None:
+            return self.folder / name if (self.folder / name).exists() else None
+
+        cert = there(CERTIFICATE)
+        if cert is None and there(PASSWORD) is None and there(NEW_KEY) is not None:
+            raise UserError(
+                f"{self.name} has no certificate yet. Send {self.name}.request.pem to the "
+                "organiser. When the certificate arrives, run: fluffle site accept "
+                f"{self.folder} CERTIFICATE"
+            )
+        return completed(
+            self.broker,
+            there(CA),
+            cert,
+            there(KEY) if cert else None,
+            there(PASSWORD),
+            self.proxy or None,
+            there(PROXY_PASSWORD) if self.proxy else None,
+        )
+
+    @property
+    def files(self) -> list[str]:
+        """The names of the files with which a service connects and checks runs."""
+        own = [PASSWORD] if (self.folder / PASSWORD).exists() else [KEY, CERTIFICATE]
+        return [SITE, POLICY, *own, *([CA] if (self.folder / CA).exists() else [])]
+
+    def signing_key(self, create: bool = False) -> bytes | None:
+        """Returns the key for signing updates; None if there is none.
+
+        create: create a missing key, if the library that signs updates is installed.
+        """
+        path = self.folder / SIGNING_KEY
+        if create:
+            try:
+                require_cryptography()
+            except UserError:
+                return None
+        with trying_to(f"{'store a key in' if create else 'read'} {path}"):
+            return private_key(path) if create or path.exists() else None
+
+    def task_sha256(self) -> str:
+        """Returns the hash of the task's file."""
+        file = Path(self.task.rpartition(":")[0])
+        if not self.task:
+            raise UserError(
+                f"{self.folder / SITE} does not name a task. Add the line task = "
+                '"PATH/FILE.py:Class". To check an approved study, add --study HASH.'
+            )
+        with trying_to(f"read the task {file}"):
+            return hashlib.sha256(file.read_bytes()).hexdigest()
+
+
+def filled(template: str, **values: str) -> str:
+    """Returns a file of ``fluffle/sites/templates``, with a value for each ``<name>`` in it."""
+    text = (files("fluffle.site.setup") / "templates" / template).read_text(encoding="utf-8")
+    return re.sub("<([a-z]+)>", lambda found: values[found[1]], text)
+
+
+def write_file(path: Path, text: str, private: bool = False) -> None:
+    """Write a file. If the file is ``private``, only you can read it."""
+    with trying_to(f"write {path}"):
+        mode = 0o600 if private else 0o644
+        opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
+        with os.fdopen(opened, "w", encoding="utf-8") as file:
+            if private:  # the old file may have been readable by others
+                os.fchmod(file.fileno(), mode)
+            file.write(text)

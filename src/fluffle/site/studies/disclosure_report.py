@@ -1,0 +1,295 @@
+"""Sums up a site's audit log: what has left for each study, for a data protection officer."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from fluffle.base.errors import UserError, printable
+from fluffle.base.sizes import human_bytes
+from fluffle.schemas import ClientFailed, ClientUpdate, Evaluation
+from fluffle.schemas.study.assessment import Assessment
+from fluffle.schemas.study.proposals import ReleasedError
+from fluffle.schemas.study.statistics import Statistics
+from fluffle.schemas.wire.auc_bins import AUC_BINS
+from fluffle.site import audit_log
+from fluffle.site.policy.rules import SitePolicy
+from fluffle.site.studies.approved_usage import Usage
+from fluffle.site.studies.protection_text import protection_lines
+from fluffle.site.studies.review import Review, visible
+from fluffle.site.studies.store import Decision, KeptStudy
+from fluffle.worker.files.reading_summary import some
+
+_KINDS = {
+    ClientUpdate.type: "updates of the model",
+    Evaluation.type: "metrics of held-out examples",
+    Statistics.kind: "statistics",
+    Assessment.kind: "assessments of chosen models",
+    ClientFailed.type: "reports of a failure or a refusal",
+    ReleasedError.kind: "released texts of errors",
+}
+#: The sheet lists only the newest assessments, so that it stays one page.
+_LISTED = 6
+
+
+@dataclass
+class Sent:
+    """The messages of one kind."""
+
+    count: int = 0
+    size: int = 0
+    first_at: float = 0.0
+    last_at: float = 0.0
+    #: The names of all that was in them.
+    contents: dict[str, None] = field(default_factory=dict)
+    #: The columns that statistics have summed up.
+    columns: dict[str, None] = field(default_factory=dict)
+
+    def add(self, entry: Mapping[str, Any]) -> None:
+        """Count a line ``sending``."""
+        self.count += 1
+        self.size += entry["bytes"]
+        self.first_at = self.first_at or float(entry["at"])
+        self.last_at = float(entry["at"])
+        self.contents |= dict.fromkeys(_contents(entry))
+        columns = entry.get("content", {}).get("columns", ())
+        self.columns |= {one["name"]: None for one in columns if one.get("count") or one["mean"]}
+
+    def __str__(self) -> str:
+        if not self.count:
+            return "none"
+        period = " to ".join(dict.fromkeys(map(_time, (self.first_at, self.last_at))))
+        contents = f", with {some([*self.contents], 20)}" if self.contents else ""
+        if self.columns:
+            contents += f", and summaries of {some([*self.columns], 20)}"
+        return f"{self.count:,} ({human_bytes(self.size)}, {period}){contents}"
+
+
+@dataclass
+class StudyOutflow:
+    """What the log says about one study."""
+
+    sent: defaultdict[str, Sent] = field(default_factory=lambda: defaultdict(Sent))
+    withheld: int = 0
+    rho: float = 0.0
+    #: The settings of each run.
+    runs: dict[str, dict[str, str]] = field(default_factory=dict)
+    #: The places of the data that runs have read, and the commands that have started the code.
+    data: dict[str, None] = field(default_factory=dict)
+    launchers: dict[str, None] = field(default_factory=dict)
+    assessments: list[Assessment] = field(default_factory=list)
+    #: For the id of each error that has left: when, who has released it, and its text.
+    released: dict[str, str] = field(default_factory=dict)
+    decisions: list[Decision] = field(default_factory=list)
+    #: How often the code has started with the sandbox (True) and without it.
+    starts: Counter[bool] = field(default_factory=Counter)
+
+    def add_sent(self, entry: Mapping[str, Any]) -> None:
+        """Count a line ``sending``."""
+        content = entry.get("content", {})
+        is_refusal = content.get("refusal") or content.get("findings", {}).get("why_no_metrics")
+        kind = ClientFailed.type if is_refusal else entry["type"]
+        self.sent[kind].add(entry)
+        self.rho += entry.get("rho", 0.0)
+        if kind == Assessment.kind:
+            self.assessments.append(Assessment.model_validate_json(json.dumps(content)))
+        elif kind == ReleasedError.kind:
+            who = f"{_time(entry['at'])}, released by {entry['by']}"
+            self.released[entry["error"]] = f"{who}: {content['text']}"
+
+
+class Outflow:
+    """Reads one audit log. A damaged log is read as far as possible."""
+
+    def __init__(self, log: Path) -> None:
+        self.usage = Usage()
+        #: By the study's hash. "": the site's own task, and lines that name no study.
+        self.studies: defaultdict[str, StudyOutflow] = defaultdict(StudyOutflow)
+        self.damage = ""
+        self.verdict = "there is none yet"
+        self._study_of_run: dict[str, str] = {}
+        if not audit_log.has_begun(log):
+            return
+        try:
+            count, head = audit_log.verify(log)
+            self.verdict = f"intact, with {count:,} lines. The last hash is {head}"
+        except UserError as error:
+            self.damage = str(error)
+            self.verdict = f"NOT INTACT, so the numbers may be wrong: {error}"
+        with suppress(*([Exception] if self.damage else [])):  # a changed line may have any form
+            for entry in audit_log.read(log):
+                self._add(entry)
+
+    def _add(self, entry: Mapping[str, Any]) -> None:
+        what = entry["what"]
+        run_id = entry.get("run_id", "")
+        if what == "run":
+            self._study_of_run[run_id] = entry.get("study", "")
+        study = self.studies[entry.get("study") or self._study_of_run.get(run_id, "")]
+        if what == "run":
+            study.runs[run_id] = dict(entry.get("settings", {}))
+            if "data" in entry:
+                study.data[str(entry["data"])] = None
+            study.starts[False] += "sandbox" not in entry  # up to 0.5.0, no process has a line
+        elif what == "process":
+            study.starts[entry["sandbox"]] += 1
+            if "launcher" in entry:
+                study.launchers[str(entry["launcher"])] = None
+        elif what == "decision":
+            fields = {key: entry[key] for key in Decision.model_fields if key in entry}
+            study.decisions.append(Decision.model_validate(fields, strict=False))
+        elif what == "withheld" and entry.get("type") in _KINDS:
+            study.withheld += 1
+        elif what == "sending" and entry.get("type") in _KINDS:
+            study.add_sent(entry)
+            self.usage.add(entry)
+
+
+def outflow_report(
+    kept: KeptStudy, site: str, stored: Sequence[Decision], policy: SitePolicy, outflow: Outflow
+) -> Review:
+    """Returns one page about a study. stored: the decisions, of which the log may lack some."""
+    study = kept.study
+    own = outflow.studies[kept.sha256]
+    by_time = {one.decided_at: one for one in [*stored, *own.decisions] if one.study == kept.sha256}
+    facts = {
+        "study": f"{study.name}: {printable(study.purpose, 300)}",
+        "hash": kept.sha256,
+        "site": site,
+        "state": f"{kept.shown_state}, as of {_time(time.time())} {time.strftime('%Z')}",
+        "audit log": outflow.verdict,
+    }
+    decisions = [
+        line
+        for _, one in sorted(by_time.items())
+        for line in _decision(one, outflow.usage, is_logged=one in own.decisions)
+    ]
+    trains = not kept.only_validates or own.sent[ClientUpdate.type].count
+    parts = {
+        "decisions": decisions or ["none"],
+        "what was read at the site": [*_read(kept, own)],
+        "what has left the site": [*_left(own, outflow.studies[""])],
+        "isolation of the code": [
+            _isolation(own.starts),
+            *(f"The launcher, which can run it on another machine: {one}" for one in own.launchers),
+        ],
+        "protection of updates": [*protection_lines(study)]
+        if trains
+        else ["The site only validates, and sends no updates."],
+        "privacy budget": [_budget(own, outflow, policy)],
+    }
+    return Review(
+        {name: visible(text) for name, text in facts.items()},
+        {heading: [*map(visible, lines)] for heading, lines in parts.items()},
+        {},
+    )
+
+
+def _contents(entry: Mapping[str, Any]) -> Iterator[str]:
+    content = entry.get("content", {})
+    content = content.get("findings", content)
+    if entry.get("control_variate"):
+        yield "a control variate"
+    if content.get("examples"):
+        yield "the number of examples"
+    yield from content.get("metrics", ())
+    if AUC_BINS in entry or content.get("bins"):
+        yield "bins of scores"
+    if content.get("classes"):
+        yield "the counts of classes"
+    if content.get("errors"):
+        yield "standard errors"
+    for count in ("patients", "outcomes"):
+        if content.get(count) is not None:
+            yield f"the number of {count}"
+
+
+def _read(kept: KeptStudy, own: StudyOutflow) -> Iterator[str]:
+    if not (own.runs or own.starts.total() or own.sent[Statistics.kind].count):
+        yield "The running site has read nothing."
+        return
+    yield f"data: {some([*own.data], 5) or 'those of the approval'}"
+    if columns := kept.study.columns:
+        yield f"columns: {some([column.name for column in columns], 30)}"
+    runs = [*own.runs]
+    many = f"{len(runs):,}, from {runs[0]} to {runs[-1]}" if len(runs) > 2 else ""
+    yield f"runs: {many or ', '.join(runs) or 'none'}"
+
+
+def _decision(decision: Decision, usage: Usage, is_logged: bool) -> Iterator[str]:
+    reason = f": {decision.reason}" if decision.reason else ""
+    pending = "" if is_logged else " (not yet in the audit log)"
+    yield f"{_time(decision.decided_at)}: {decision.state} by {decision.by}{reason}{pending}"
+    if decision.state != "approved":
+        return
+    mapped = ", with a mapping that the audit log has" if decision.mapping else ""
+    yield f"  data: {decision.data}{mapped}"
+    yield f"  sandbox: {'required' if decision.sandbox else 'not required'}"
+    if decision.validates:
+        yield "  validation: a model that the site has not trained is measured on all its patients"
+    if decision.trainings is None:
+        yield "  used: the approval has no limit of trainings"
+    else:
+        yield (
+            f"  used: {usage.of(decision, 'trainings')} of {decision.trainings} trainings, "
+            f"{usage.of(decision, 'evaluations')} of {decision.evaluations} evaluations"
+        )
+
+
+def _assessments(sent: Sequence[Assessment]) -> Iterator[str]:
+    if earlier := sent[:-_LISTED]:
+        yield f"{len(earlier):,} earlier ones, which the audit log has"
+    for one in sent[-_LISTED:]:
+        count = f"{one.findings.examples:,}"
+        which = f"all {count}" if one.findings.is_whole else f"{count} held-out"
+        yield f"version {one.version} of {one.run_id}, on {which} examples"
+
+
+def _left(own: StudyOutflow, without_study: StudyOutflow) -> Iterator[str]:
+    listed = {
+        Assessment.kind: [*_assessments(own.assessments)],
+        ReleasedError.kind: [*own.released.values()],
+    }
+    for kind, name in _KINDS.items():
+        yield f"{name}: {own.sent[kind]}"
+        yield from (f"  {line}" for line in listed.get(kind, ()))
+    yield f"held back by the policy: {own.withheld or 'none'}"
+    others = [f"{_KINDS[kind]}: {sent.count:,}" for kind, sent in without_study.sent.items()]
+    if others:
+        yield f"Messages whose lines name no study, such as refusals: {'; '.join(others)}."
+    yield (
+        "The organiser also learns the site's decisions, and when it is at work. Without "
+        "[privacy], it also learns for how long this work has shown no progress."
+    )
+
+
+def _isolation(starts: Counter[bool]) -> str:
+    if not starts.total():
+        return "The running site has not started the code."
+    if not starts[False]:
+        return "The code has always run in the sandbox, without network."
+    return (
+        f"The code ran WITHOUT the sandbox in {starts[False]:,} of {starts.total():,} starts. The "
+        "audit log cannot show what it has read or sent by itself."
+    )
+
+
+def _budget(own: StudyOutflow, outflow: Outflow, policy: SitePolicy) -> str:
+    if policy.privacy is None:
+        return "none: the site's policy has no [privacy]"
+    total = policy.epsilon_of(sum(study.rho for study in outflow.studies.values()))
+    return (
+        f"epsilon {total:.3g} of {policy.privacy.epsilon:g} is used in this federation, at delta "
+        f"{policy.privacy.delta:g}. This study's updates alone have epsilon "
+        f"{policy.epsilon_of(own.rho):.3g}. The budget does not cover metrics and statistics."
+    )
+
+
+def _time(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at))

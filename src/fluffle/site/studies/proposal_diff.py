@@ -1,0 +1,157 @@
+"""Shows a person how a proposal differs from the study of this name that the site has approved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from difflib import unified_diff
+
+from fluffle.base.errors import UserError
+from fluffle.schemas.study.allowed_variation import Variation, single_terms, term_or_default
+from fluffle.schemas.study.proposals import COLUMNS_KEY, Study
+from fluffle.schemas.tables.columns import Columns
+from fluffle.schemas.wire.protection import is_protection, keeps
+from fluffle.site.studies.protection_text import cases_of, is_weaker, may_send_variates
+from fluffle.site.studies.review import PURPOSE, Review, column_cells, visible
+from fluffle.site.studies.scope_text import role_of
+from fluffle.site.studies.store import KeptStudy
+
+#: Comparing longer files can take minutes.
+_MAX_LINES = 5000
+CHANGES = "changes since the approved"
+CHANGED_FILES = "changes in the files since the approved"
+#: Fields of ``Study`` and ``KeptStudy`` that have their own comparison below, or are no part of a
+#: proposal. All other fields are compared as plain values, so a new one cannot be forgotten.
+_OWN_COMPARISON = {"study", "files", "settings", "promises", "varies", "asked", "asked_evaluations"}
+_NOT_PROPOSED = {"sha256", "received_at", "decision", "is_retracted"}
+
+
+def approved_before(kept: KeptStudy, others: Sequence[KeptStudy]) -> KeptStudy | None:
+    """Returns the last approved study of this name, if a person may still approve ``kept``.
+
+    others: the site's studies, in the order of their last changes.
+    """
+    approved = [one for one in others if one.approval and one.study.name == kept.study.name]
+    return approved[-1] if approved and not (kept.approval or kept.is_retracted) else None
+
+
+def with_changes(review: Review, kept: KeptStudy, others: Sequence[KeptStudy]) -> Review:
+    """Returns the review with the changes since ``approved_before``. Changed lines come last."""
+    if (old := approved_before(kept, others)) is None:
+        return review
+    first = {heading: lines for heading, lines in review.parts.items() if heading == PURPOSE}
+    first[f"{CHANGES} {old}"] = differences(old, kept, review.facts.get("site", "")) or ["none"]
+    changes = _changes(old.study.files, kept.study.files)
+    lines = [visible(line.removesuffix("\n")) for line in changes]
+    last = {f"{CHANGED_FILES} {old}": lines} if lines else {}
+    return replace(review, parts=first | review.parts | last)
+
+
+def differences(old: KeptStudy, new: KeptStudy, site: str) -> list[str]:
+    """Returns a line for each difference. Weaker protection comes first."""
+    terms = dict(_changed_terms(old.study, new.study))
+    warnings = [
+        f"{warning}: {terms.pop(key)}"
+        for key in [*terms]
+        if (warning := _warning(key, old.study, new.study))
+    ]
+    if may_send_variates(new.study) and not may_send_variates(old.study):
+        warnings.append("LESS PROTECTION: SCAFFOLD's control variate leaves, without noise")
+    before, after = _values(old, site), _values(new, site)
+    files = {name for name, _ in old.study.files.items() ^ new.study.files.items()}
+    lines = [
+        *sorted(warnings),
+        *_changed_columns(old.study, new.study),
+        *(_line(name, before[name], now) for name, now in after.items() if now != before[name]),
+        *_changed_amounts(old, new),
+        *terms.values(),
+        *([f"files: {', '.join(sorted(files))}"] if files else []),
+    ]
+    return [*map(visible, lines)]
+
+
+def _line(name: str, before: object, now: object) -> str:
+    def text(value: object) -> str:
+        if isinstance(value, tuple):
+            value = ", ".join(map(str, value))
+        return "not set" if value in (None, "") else str(value)
+
+    return f"{name}: {text(now)} (before: {text(before)})"
+
+
+def _values(kept: KeptStudy, site: str) -> dict[str, object]:
+    fields = {"role": role_of(kept, site), **dict(kept.study), **vars(kept)}
+    return {k: value for k, value in fields.items() if k not in _OWN_COMPARISON | _NOT_PROPOSED}
+
+
+def _changed_amounts(old: KeptStudy, new: KeptStudy) -> Iterator[str]:
+    assert old.approval is not None, "only an approved study is compared"
+    for use, amounts in {
+        "trainings": (new.asked, old.asked, old.approval.trainings),
+        "evaluations": (new.default_evaluations, old.default_evaluations, old.approval.evaluations),
+    }.items():
+        now, asked, given = ("no limit" if most is None else f"{most:,}" for most in amounts)
+        if len({*amounts}) > 1:
+            yield _line(use, given if given == asked else f"{asked} asked, {given} approved", now)
+
+
+def _columns(study: Study) -> Columns:
+    """Columns of a newer release are compared as text, so that the list of studies still works."""
+    with suppress(UserError):
+        return study.columns
+    return ()
+
+
+def _terms(study: Study) -> dict[str, str | Variation]:
+    terms: dict[str, str | Variation] = {**single_terms(study.fixed_terms), **study.varies}
+    if _columns(study):
+        del terms[COLUMNS_KEY]
+    return terms
+
+
+def _changed_terms(old: Study, new: Study) -> Iterator[tuple[str, str]]:
+    before, after = _terms(old), _terms(new)
+    for key in sorted(before.keys() | after.keys()):
+        if before.get(key) != after.get(key):
+            default = ""
+            with suppress(TypeError):  # a default that is computed has no text
+                default = term_or_default({}, key)
+            yield key, _line(key, before.get(key, default), after.get(key, default))
+
+
+def _warning(key: str, old: Study, new: Study) -> str:
+    """Returns "" unless the key allows a run whose protection the old study would refuse."""
+    if not is_protection(key) or None in (approved := cases_of(old, key)):
+        return ""
+    refused = [one for one in cases_of(new, key) if not any(keeps(key, a, one) for a in approved)]
+    if any(is_weaker(key, one, other) for one in refused for other in approved):
+        return "LESS PROTECTION"
+    return "OTHER PROTECTION, which may be weaker" if refused else ""
+
+
+def _changed_columns(old: Study, new: Study) -> Iterator[str]:
+    before, after = ({one.name: one for one in _columns(study)} for study in (old, new))
+    for name, column in after.items():
+        if name not in before:
+            yield f"new column {': '.join(filter(None, column_cells(column)))}"
+            continue
+        for key, now in column:
+            if now != (earlier := getattr(before[name], key)):
+                yield _line(f"column {name}, {key}", earlier, now)
+    yield from (f"removed column {name}" for name in before if name not in after)
+    if [name for name in before if name in after] != [name for name in after if name in before]:
+        yield _line("order of the columns", tuple(before), tuple(after))
+
+
+def _changes(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:
+    for name in sorted(old.keys() | new.keys()):
+        if name not in old or name not in new:
+            yield f"{name}: {'new' if name in new else 'removed'}"
+            continue
+        # With their ends, because another end can turn a comment into code.
+        before, after = (files[name].splitlines(keepends=True) for files in (old, new))
+        if before != after and max(len(before), len(after)) > _MAX_LINES:
+            yield f"{name}: changed, and too long to compare"
+        else:
+            yield from unified_diff(before, after, name, name, n=1, lineterm="")

@@ -1,0 +1,90 @@
+"""Says in sentences what a site does for a study, how often, and what may vary between runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+from fluffle.schemas.tables.task_and_partition import FOLD, VALIDATORS
+from fluffle.site.policy.rules import SitePolicy
+from fluffle.site.studies.approved_usage import Usage, Use
+from fluffle.site.studies.store import KeptStudy
+
+Role = Literal["trains", "only validates", "trains and validates"]
+
+ROLES: dict[Role, str] = {
+    "trains": "The site trains the model on its patients, and measures it on those it holds out.",
+    "only validates": (
+        "The site only validates: it trains nothing and sends no statistics. It measures the "
+        "models that the organiser chooses on ALL its patients."
+    ),
+    "trains and validates": (
+        "The site trains in some runs, and validates in others. It then measures the model that "
+        "the organiser chooses on ALL its patients."
+    ),
+}
+_WORDS = {"update": "steps before an update leaves", VALIDATORS: "sites that validate in some runs"}
+
+
+def role_of(kept: KeptStudy, site: str) -> Role:
+    """Returns what the site has approved, or else what it is asked for."""
+    if kept.only_validates:
+        return "only validates"
+    return "trains and validates" if kept.study.lets_validate(site) else "trains"
+
+
+def words_for(key: str) -> str:
+    """Returns "learning rate" for ``training.learning_rate``."""
+    return _WORDS.get(key) or key.rpartition(".")[2].replace("_", " ")
+
+
+def varied_lines(kept: KeptStudy) -> Iterator[str]:
+    """Yields the folds, and the values of each key in which runs may differ."""
+    study = kept.study
+    folds = study.fixed_terms.get("task.folds", "")
+    if folds:
+        yield _folds(kept, folds)
+    for key, variation in study.varies.items():
+        if key != FOLD or not folds:
+            yield f"{words_for(key)} ({key}): {variation}"
+
+
+def _folds(kept: KeptStudy, count: str) -> str:
+    varied = kept.study.varies.get(FOLD)
+    held_out = varied or kept.study.fixed_terms.get(FOLD, "0")
+    if kept.only_validates:
+        return f"The sites that train divide their patients into {count} folds. This site does not."
+    divided = f"The site divides its patients into {count} folds"
+    if varied is None:
+        return f"{divided}, and every run holds out fold {held_out}."
+    is_all = count == str(len(varied.values)) and varied.values == tuple(
+        map(str, range(int(count)))
+    )
+    return (
+        f"{divided}, and a run holds out {'one' if is_all else f'fold {held_out}'}. Over all "
+        "folds, every patient is both trained on and measured."
+    )
+
+
+def amount_lines(kept: KeptStudy, usage: Usage, policy: SitePolicy) -> Iterator[str]:
+    """Yields how many results may leave."""
+    if approval := kept.approval:
+        limits: dict[Use, int | None] = {
+            "trainings": approval.trainings,
+            "evaluations": approval.evaluations,
+        }
+        for use, most in limits.items():
+            limit = "no limit" if most is None else f"at most {most:,}"
+            yield f"{use}: {limit}; {usage.of(approval, use):,} used"
+    elif kept.asked is None:
+        yield "no limit, unless the approval sets one with --trainings"
+    else:
+        asked = f"{kept.asked:,} trainings and {kept.default_evaluations:,} evaluations"
+        yield f"{asked}, unless the approval sets others"
+    yield "The amounts count over all runs together. An assessment counts as one evaluation."
+    if kept.only_validates:
+        return
+    if policy.privacy is not None:
+        yield f"The privacy budget, epsilon {policy.privacy.epsilon:g}, counts over all runs, too."
+    else:
+        yield "A privacy budget would count over all runs, too, but the site's policy has none."

@@ -1,0 +1,312 @@
+"""The studies in a site's folder, and what the site's people have decided about them.
+
+    studies/HASH/study.json   a proposed study, as data
+    studies/HASH/asked        for how many trainings its first proposal has asked
+    studies/HASH/evaluations  and for how many evaluations
+    studies/HASH/seed         the task's seed, as its first proposal has named it
+    studies/HASH/packages     the packages that its newest proposal names
+    studies/HASH/retracted    exists if the organiser has taken the proposal back
+    studies/HASH/code/        its files; written only for an approved study, before it runs
+    studies/decisions.json    all decisions, the oldest first
+
+    retracted <──> waiting ──> approved <──> withdrawn
+                      └──> rejected ──┘
+
+The running site stores proposals, and commands add decisions. So a decision needs no restart.
+"""
+
+from __future__ import annotations
+
+import getpass
+import logging
+import os
+import shutil
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from filelock import FileLock
+from pydantic import TypeAdapter, ValidationError
+
+from fluffle.base.durable_files import make_folders, replace_file
+from fluffle.base.errors import printable
+from fluffle.base.output_files import trying_to
+from fluffle.schemas import UserError
+from fluffle.schemas.metadata.column_mapping import TableMapping
+from fluffle.schemas.study.proposals import MAX_REASON, PACKAGE_LIST, Sha256, Standing, State, Study
+from fluffle.worker.tasks.task_hash_check import SHORT
+
+_log = logging.getLogger(__name__)
+
+STUDIES = "studies"
+_STUDY = "study.json"
+_ASKED = "asked"
+_EVALUATIONS = "evaluations"
+_SEED = "seed"
+_PACKAGES = "packages"
+_RETRACTED = "retracted"
+#: How many retracted studies stay. This limits the disk space that an organiser can fill.
+MAX_RETRACTED = 20
+#: The states from which a decision can lead to each state.
+_MAY_FOLLOW: dict[State, tuple[State, ...]] = {
+    "approved": ("waiting", "approved", "rejected", "withdrawn"),
+    "rejected": ("waiting", "rejected"),
+    "withdrawn": ("approved", "withdrawn"),
+}
+
+
+class Decision(Standing):
+    """A person's decision about a study."""
+
+    study: Sha256
+    #: Seconds since 1970, and the person: the name that was given, and the user on this machine.
+    decided_at: float
+    by: str
+    #: For an approval: the file or folder that the study's task reads.
+    data: str = ""
+    #: For an approval: how these data become the study's columns.
+    mapping: TableMapping | None = None
+    #: For an approval: how many results may leave. None: any number, as in approvals of 0.3.0.
+    trainings: int | None = None
+    evaluations: int | None = None
+    #: For an approval: True if the policy had the sandbox. The study then never runs without it.
+    sandbox: bool | None = None
+    #: For an approval: True if all examples may measure a model that the site has not trained.
+    validates: bool | None = None
+
+
+_DECISIONS = TypeAdapter(list[Decision])
+
+
+@dataclass(frozen=True)
+class KeptStudy:
+    """A study at this site, with the last decision about it."""
+
+    sha256: str
+    study: Study
+    received_at: float
+    decision: Decision | None
+    #: For how many trainings the organiser has asked; None if the proposal does not say it.
+    asked: int | None = None
+    #: The task's ``self.seed``; None if the proposal does not say it.
+    seed: int | None = None
+    #: What the task needs, as lines of a requirements.txt.
+    packages: tuple[str, ...] = ()
+    #: For how many evaluations the organiser has asked; None if the proposal does not say it.
+    asked_evaluations: int | None = None
+    #: Whether the organiser has taken the proposal back before any decision.
+    is_retracted: bool = False
+
+    @property
+    def state(self) -> State:
+        """Where the study stands, in the words that organisers of all releases can read."""
+        return self.decision.state if self.decision else "waiting"
+
+    @property
+    def shown_state(self) -> str:
+        """Where the study stands, for the site's people."""
+        return "retracted" if self.is_retracted else self.state
+
+    @property
+    def approval(self) -> Decision | None:
+        """The approval that holds now."""
+        return self.decision if self.state == "approved" else None
+
+    @property
+    def only_validates(self) -> bool:
+        """Whether the approval, or without one the proposal, is for no training at all."""
+        if approval := self.approval:
+            return approval.trainings == 0 and bool(approval.validates)
+        return self.asked == 0
+
+    @property
+    def default_evaluations(self) -> int | None:
+        """How many evaluations an approval of the asked amounts allows. None: any number."""
+        return self.asked_evaluations or self.asked
+
+    def __str__(self) -> str:
+        return f"study {self.study.name} ({self.sha256[:SHORT]})"
+
+
+class Studies:
+    """Reads and writes the studies of one site. All methods raise UserError."""
+
+    def __init__(self, site_folder: Path, records: Path | None = None) -> None:
+        """records: the folder of a further federation, if the studies are of that one."""
+        self.site_folder = site_folder
+        self.records = records or site_folder
+        self._folder = self.records.absolute() / STUDIES
+        self._decisions = self._folder / "decisions.json"
+
+    def keep(
+        self,
+        study: Study,
+        asked: int | None = None,
+        seed: int | None = None,
+        packages: tuple[str, ...] = (),
+        evaluations: int | None = None,
+    ) -> None:
+        """Store a proposed study. An earlier decision about the same study stays valid.
+
+        asked, evaluations: the amounts of use. seed: the task's. Only the first of each counts,
+        because a person may have read it.
+        """
+        folder = self._folder / study.sha256
+        with trying_to(f"write {folder}"):
+            make_folders(folder)
+            evaluations = None if (folder / _ASKED).exists() else evaluations
+            for name, number in ((_EVALUATIONS, evaluations), (_ASKED, asked), (_SEED, seed)):
+                if number is not None and not (folder / name).exists():
+                    replace_file(folder / name, f"{number}\n")
+            if packages or (folder / _PACKAGES).exists():
+                replace_file(folder / _PACKAGES, PACKAGE_LIST.dump_json(packages))
+            replace_file(folder / _STUDY, study.model_dump_json(indent=1, exclude_defaults=True))
+            (folder / _RETRACTED).unlink(missing_ok=True)
+
+    def retract(self, kept: KeptStudy) -> None:
+        """Close a study that has no decision, until it is proposed again."""
+        with trying_to(f"write {self._folder}"), FileLock(self._folder / ".lock"):
+            replace_file(self._folder / kept.sha256 / _RETRACTED, "")
+            others = [one for one in self.all() if one.is_retracted and one.sha256 != kept.sha256]
+            for old in others[: -(MAX_RETRACTED - 1)]:
+                shutil.rmtree(self._folder / old.sha256)
+
+    def all(self) -> list[KeptStudy]:
+        """Returns all studies. The study that was last proposed or decided comes last."""
+        decisions = {decision.study: decision for decision in self.decisions()}
+        kept = []
+        for file in self._folder.glob(f"*/{_STUDY}"):
+            sha256 = file.parent.name
+            if study := _read(file, sha256):
+                received_at = file.stat().st_mtime
+                asked = _number_in(file.with_name(_ASKED))
+                seed = _number_in(file.with_name(_SEED))
+                packages = _packages_in(file.with_name(_PACKAGES))
+                decision = decisions.get(sha256)
+                evaluations = _number_in(file.with_name(_EVALUATIONS))
+                is_retracted = decision is None and file.with_name(_RETRACTED).exists()
+                proposed = asked, seed, packages, evaluations, is_retracted
+                kept.append(KeptStudy(sha256, study, received_at, decision, *proposed))
+        return sorted(kept, key=_last_change)
+
+    def decisions(self) -> list[Decision]:
+        """Returns all decisions, the oldest first."""
+        if not self._decisions.exists():
+            return []
+        try:
+            with trying_to(f"read {self._decisions}"):
+                return _DECISIONS.validate_json(self._decisions.read_bytes())
+        except ValidationError:
+            raise UserError(
+                f"{self._decisions} is damaged. Restore it, or delete it and decide again."
+            ) from None
+
+    def stamp(self) -> tuple[int, int]:
+        """Returns a value that changes with every decision. This is cheap."""
+        with suppress(OSError):
+            status = self._decisions.stat()
+            return status.st_mtime_ns, status.st_size
+        return 0, 0
+
+    def decide(
+        self,
+        kept: KeptStudy,
+        state: State,
+        *,
+        data: str = "",
+        mapping: TableMapping | None = None,
+        reason: str = "",
+        person: str = "",
+        trainings: int | None = None,
+        evaluations: int | None = None,
+        sandbox: bool = False,
+        validates: bool = False,
+    ) -> None:
+        """Store a decision. reason: a text for the organiser."""
+        if kept.state not in _MAY_FOLLOW[state]:
+            right = "withdraw" if state == "rejected" else "reject"
+            remedy = f" Use fluffle site {right}." if kept.state in ("waiting", "approved") else ""
+            raise UserError(f"The {kept} is {kept.state}, so it cannot be {state}.{remedy}")
+        if len(reason) > MAX_REASON:
+            raise UserError(f"The reason is too long. Use at most {MAX_REASON} characters.")
+        decision = Decision(
+            study=kept.sha256,
+            state=state,
+            reason=printable(reason, MAX_REASON),
+            decided_at=time.time(),
+            by=signature(person),
+            mapping=mapping,
+            data=data,
+            trainings=trainings,
+            evaluations=evaluations,
+            sandbox=sandbox or None,
+            validates=validates or None,
+        )
+        with trying_to(f"write {self._decisions}"), FileLock(self._folder / ".lock"):
+            self.check_open(kept)
+            text = _DECISIONS.dump_json([*self.decisions(), decision], indent=1, exclude_none=True)
+            replace_file(self._decisions, text)
+
+    def check_open(self, kept: KeptStudy) -> None:
+        """Refuse a study that is retracted, even if it was not when ``kept`` was read."""
+        folder = self._folder / kept.sha256
+        if kept.decision is None and ((folder / _RETRACTED).exists() or not folder.exists()):
+            raise UserError(
+                f"The organiser has retracted the {kept}. A decision needs a new proposal."
+            )
+
+    def unpack(self, kept: KeptStudy) -> str:
+        """Write the files of an approved study. Returns its task as ``PATH/FILE.py:Class``."""
+        if kept.state != "approved":
+            raise UserError(f"The {kept} is {kept.state}. Its code runs only after an approval.")
+        code = self._folder / kept.sha256 / "code"
+        with trying_to(f"write {code}"):
+            for name, content in kept.study.code.items():
+                file = code / name
+                if not file.exists() or file.read_bytes() != content:
+                    make_folders(file.parent)
+                    replace_file(file, content)
+        return str(code / kept.study.task)
+
+
+def signature(person: str) -> str:
+    """Returns the name that a person has given, with the user on this machine."""
+    return f"{printable(person, 100)} (user {_user()})" if person else _user()
+
+
+def _last_change(kept: KeptStudy) -> float:
+    return kept.decision.decided_at if kept.decision else kept.received_at
+
+
+def _number_in(file: Path) -> int | None:
+    with suppress(OSError, ValueError):
+        return int(file.read_text())
+    return None
+
+
+def _packages_in(file: Path) -> tuple[str, ...]:
+    with suppress(OSError, ValidationError):
+        return PACKAGE_LIST.validate_json(file.read_bytes())
+    return ()
+
+
+def _read(file: Path, sha256: str) -> Study | None:
+    """Returns the study in a file, if it still has this hash."""
+    with suppress(OSError, ValidationError):
+        study = Study.model_validate_json(file.read_bytes())
+        if study.sha256 == sha256:
+            return study
+    _log.warning(
+        f"{file} is unreadable or was changed, so it is ignored. Ask the organiser to propose the "
+        "study again.",
+        extra={"kind": "changed study"},
+    )
+    return None
+
+
+def _user() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        return str(os.getuid())

@@ -1,0 +1,111 @@
+"""Starts a site's child as ``site.toml`` and the policy say."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+from fluffle.plugins.code_files import CodeFiles
+from fluffle.plugins.task_hash import task_files
+from fluffle.plugins.user_code import place_of
+from fluffle.schemas import UserError
+from fluffle.site.training_process.hidden_files import files_named_in, links_in
+from fluffle.site.training_process.process import LAUNCHER_RULE, ChildProcess, Launch
+from fluffle.site.training_process.protocol import Child, Failure, Fetch, Fetched, Source
+from fluffle.site.training_process.sandbox import SCRATCH, Sandbox
+from fluffle.worker.files.reading_summary import some
+from fluffle.worker.training.progress import Stretch, meanwhile
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Launches:
+    """What a site's people have set up for its children."""
+
+    launch: Launch = Launch()  # noqa: RUF009 immutable
+    #: The site's folder, which a sandbox hides.
+    folder: Path | None = None
+
+    def start(
+        self, source: Source, sandbox: bool, hub_models: tuple[str, ...], check: Callable[[], None]
+    ) -> Child:
+        """Returns a child that has loaded nothing yet. Raises: UserError if it does not start.
+
+        check: as in ``Child.ask``.
+        """
+        launch = self.launch
+        fetched = _fetch(hub_models, check) if hub_models and (sandbox or launch.launcher) else None
+        launch = launch._replace(
+            sandbox=self._sandbox(source, fetched) if sandbox else None, is_offline=bool(fetched)
+        )
+        if not launch.launcher:
+            return ChildProcess(launch, check)
+        _log.info(f"waiting for the job of `{shlex.join(launch.launcher)}`. {LAUNCHER_RULE}")
+        with meanwhile(Stretch.QUEUE):
+            child = ChildProcess(launch, check)
+        _log.info("the job has begun")
+        return child
+
+    def _sandbox(self, source: Source, fetched: Fetched | None) -> Sandbox:
+        assert source.task is not None, "a site with a policy names its task's file"
+        code = place_of(source.task, Path())[0].parent
+        data = source.data or code
+        hidden = [self.folder.resolve()] if self.folder else []
+        if data.resolve() in (*hidden, Path("/"), Path(SCRATCH)):
+            raise UserError(
+                f"the data are the whole folder {data}, which the sandbox hides. Put them into a "
+                "folder of their own, and name it in the approval, or as data in site.toml."
+            )
+        links = links_in(data, hidden)
+        own_files = {} if source.study else files_of(source)
+        _warn_of_unseen(links.leaving, files_named_in(own_files, code, data))
+        # Only single files, because the task may lie beside the site's keys.
+        files = [code / name for name in (*files_of(source), *source.modules)]
+        readable = [data, *links.entrances, *files, *(fetched.paths if fetched else ())]
+        cache = str(fetched.cache) if fetched else ""
+        return Sandbox(tuple(map(os.path.abspath, readable)), tuple(map(str, hidden)), cache)
+
+
+def _warn_of_unseen(links: list[str], files: list[str]) -> None:
+    if links:
+        _log.warning(
+            f"the task will not see {some(links)}, because the sandbox follows no link out of "
+            "the data. Move or mount the targets into the data, or name a folder that has both."
+        )
+    if files:
+        _log.warning(
+            f"the task's code names {some(files)}, which the sandbox hides. If the task needs such "
+            "a file, move it into the data, and read it from self.data_dir."
+        )
+
+
+def files_of(source: Source) -> CodeFiles:
+    """Returns the task's file, and the local modules that it imports."""
+    if source.task is None:
+        return {}
+    file, kind = place_of(source.task, Path())
+    return task_files(f"{file.name}:{kind}", file)
+
+
+def with_whole_paths(source: Source) -> Source:
+    """Returns the source for a child that has another current folder."""
+    task = source.task and ":".join(map(str, place_of(source.task, Path())))
+    data = source.data
+    if data is not None:
+        data = data.resolve() if ".." in data.parts else data.absolute()
+    return source.model_copy(update={"task": task, "data": data})
+
+
+def _fetch(models: tuple[str, ...], check: Callable[[], None]) -> Fetched:
+    _log.info(f"fetching {', '.join(models)} from the hub, unless its cache has them")
+    with meanwhile(Stretch.HUB), closing(ChildProcess(Launch(), check)) as child:
+        reply = child.ask(Fetch(models=models), check)
+    if isinstance(reply, Failure):
+        raise UserError(reply.text)
+    return reply

@@ -1,0 +1,179 @@
+"""Answers the requests of a site's service. All of a task's code at a site is called from here."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+
+from fluffle.base.errors import causes_of, describe, origin_of
+from fluffle.base.output_files import trying_to
+from fluffle.base.tracebacks import show_once
+from fluffle.base.user_frames import own_frames
+from fluffle.plugins.user_code import bytes_of, explain, file_of, place_of
+from fluffle.schemas import Plan, UserError
+from fluffle.schemas.metadata.provenance import DataDescription
+from fluffle.site.training_process import protocol
+from fluffle.site.training_process.hub_download import fetch
+from fluffle.site.training_process.protocol import Failure, Reply, Request, Source
+from fluffle.site.training_process.raw_columns import read_columns
+from fluffle.site.training_process.row_hashes import marks_of
+from fluffle.site.training_process.scratch_folder import Scratch
+from fluffle.site.training_process.study_imports import prefer_modules
+from fluffle.worker.data.reading_context import reading
+from fluffle.worker.engines.device_choice import say_device
+from fluffle.worker.engines.plan_cache import PerPlan
+from fluffle.worker.engines.registry import expected_engine, make_tried_trainer
+from fluffle.worker.engines.runtime import configure
+from fluffle.worker.files.study_data import study_fit
+from fluffle.worker.services.turn_answers import numbers
+from fluffle.worker.tasks import data_description, registry
+from fluffle.worker.tasks.task import Task
+from fluffle.worker.training.interface import LocalTrainer, ScoringTrainer
+from fluffle.worker.training.local_baseline import plan_alone
+from fluffle.worker.training.progress import beat
+
+_log = logging.getLogger(__name__)
+
+
+class Computation:
+    """A ``Child`` in this process. It serves one ``Source``."""
+
+    has_ended = False
+
+    def __init__(
+        self,
+        open_task: Callable[[Plan], Task] = registry.open_data,
+        make_trainer: Callable[[Plan], LocalTrainer] = make_tried_trainer,
+    ) -> None:
+        self._tasks = PerPlan(open_task)
+        self._trainers = PerPlan(make_trainer)
+        self._scratch = Scratch()
+        self._plan: Plan
+        #: The file whose lines an error names.
+        self._file = Path()
+        self._validates = False
+
+    def ask(self, request: Request[Reply], check: object = None) -> Reply | Failure:
+        """As ``Child.ask``, but nothing can interrupt it."""
+        try:
+            with reading(at_site=True, validates=self._validates):
+                return cast(Reply, self._reply_to(request))
+        except BaseException as error:  # a task may also call sys.exit()
+            return _failure(error, self._file)
+
+    def close(self) -> None:
+        """See ``Child``."""
+        self._scratch.clear()
+
+    @property
+    def _task(self) -> Task:
+        return self._tasks.of(self._plan)
+
+    def _trainer(self, alone: bool) -> LocalTrainer:
+        return self._trainers.of(plan_alone(self._plan) if alone else self._plan)
+
+    def _reply_to(self, request: Request[Any]) -> protocol.Value:
+        match request:
+            case protocol.Fetch():
+                return fetch(request.models)
+            case protocol.Load():
+                self._validates = request.source.validates
+                return _load(request)
+            case protocol.Open():
+                self._plan = request.plan.plan
+                self._file = file_of(type(self._task))
+                return protocol.Done()
+            case protocol.Describe():
+                return _description_of(self._task)
+            case protocol.MarkRows():
+                return marks_of(self._task, request.salt)
+            case protocol.ReadColumns():
+                return read_columns(request.plan.plan)
+            case protocol.Save():
+                return self._scratch.save(self._task, self._plan, request)
+            case protocol.ReadPiece():
+                return self._scratch.read(request)
+        return self._compute(request)
+
+    def _compute(self, request: Request[Any]) -> protocol.Value:
+        match request:
+            case protocol.Initialise():
+                return protocol.Weights(tensors=self._trainer(request.alone).initial())
+            case protocol.Train():
+                result = self._trainer(request.alone).train(request.base, request.job)
+                return protocol.Trained(
+                    metrics=numbers(result.metrics),
+                    examples=result.examples,
+                    tensors=result.tensors,
+                    extra=result.extra,
+                    state=result.state,
+                )
+            case protocol.Evaluate():
+                trainer = self._trainer(request.alone)
+                metrics, examples = trainer.evaluate(request.weights, request.scope)
+                return protocol.Measured(metrics=metrics, examples=examples)
+            case protocol.Score():
+                scoring = cast(ScoringTrainer, self._trainer(alone=False))
+                scores, truth = scoring.scores(request.weights, request.scope)
+                return protocol.Scores(scores=np.asarray(scores, np.float64), truth=truth)
+        raise AssertionError(f"{type(request).__name__} has no reply")
+
+
+def _load(request: protocol.Load) -> protocol.Loaded:
+    logging.getLogger("fluffle").setLevel(request.log_level)
+    source = request.source
+    if request.plan and (misfits := _misfits(request.plan.plan, source)):
+        return protocol.Loaded(misfits=misfits)
+    configure(1)  # before the task's code, which may import TensorFlow
+    if source.task is not None:
+        file, _ = place_of(source.task, Path())
+        _check_unchanged(file, source.file_sha256)
+        prefer_modules(file.parent, source.modules)
+    registry.use(source.task, source.data, source.mapping)
+    if request.plan is None:
+        say_device(expected_engine(source.task))
+    return protocol.Loaded()
+
+
+def _misfits(plan: Plan, source: Source) -> list[str]:
+    """Returns the run's columns that today's export does not fit."""
+    if not (plan.task.columns and source.data and source.checks_table):
+        return []
+    fit = study_fit(source.data, plan.task.columns, source.mapping, lambda *_: beat())
+    try:
+        fit.check()
+    except UserError as error:  # its text has cells, which stay at the site
+        _log.warning(str(error), extra={"kind": "misfit"})
+    return fit.misfits
+
+
+def _check_unchanged(file: Path, sha256: str) -> None:
+    """A child may start long after the policy has allowed the file."""
+    with trying_to(f"read the task {file}"):
+        if sha256 and hashlib.sha256(bytes_of(file)).hexdigest() != sha256:
+            raise UserError(f"{file} has changed during the run. Start the site again.")
+
+
+def _description_of(task: Task) -> protocol.Description:
+    with registry.users_code(task):
+        found = data_description.describe(task, DataDescription())
+    wanted = {"parts": {"__all__": {*protocol.Part.model_fields}}}
+    return protocol.Description.model_validate(found.model_dump(include=wanted))
+
+
+def _failure(error: BaseException, file: Path) -> Failure:
+    origin = origin_of(error)
+    if origin is None or len(own_frames(origin)) > 1:  # the error's text names a single place
+        show_once(error)
+    # An error of the task's own code arrives inside a UserError.
+    cause = error.__cause__ if type(error) is UserError else None
+    return Failure(
+        kind=type(cause or error).__name__,
+        text=describe(error) if isinstance(error, UserError) else explain(error, file),
+        lacks_access=any(isinstance(one, OSError | ImportError) for one in causes_of(error)),
+    )

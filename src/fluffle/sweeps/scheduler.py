@@ -1,0 +1,212 @@
+"""The work of a sweep: decides which run begins next, and records how each has ended.
+
+A sweep takes the next unfinished run that no other sweep has locked (with a lock file). So several
+commands can share a folder, and a killed sweep can continue. ``backends`` does the runs.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from concurrent import futures
+from contextlib import ExitStack
+from pathlib import Path
+
+from filelock import FileLock, Timeout
+
+from fluffle.aggregator.ledger.disk import writing
+from fluffle.aggregator.ledger.provenance import code_change
+from fluffle.aggregator.ledger.view import recorded
+from fluffle.aggregator.run_context import RunContext
+from fluffle.base.logs import WarnOnce
+from fluffle.base.signals import stopping
+from fluffle.sweeps.archives import unpack
+from fluffle.sweeps.backends import PAUSED, Here, Venue
+from fluffle.sweeps.display import SweepDisplay
+from fluffle.sweeps.halving import score
+from fluffle.sweeps.plan import SweepPlan
+from fluffle.sweeps.planned_run import Cell
+from fluffle.sweeps.run_execution import Ending
+from fluffle.sweeps.run_statuses import FAILED, has_ended, has_failed
+
+_log = logging.getLogger(__name__)
+_REFRESH_S = 0.3
+
+
+def work(
+    folder: Path,
+    plan: SweepPlan,
+    venue: Venue,
+    display: SweepDisplay,
+    until: float = math.inf,
+    accept_changes: bool = False,
+) -> bool:
+    """Do the remaining runs of a sweep, and close the venue. Returns whether Ctrl-C or SIGTERM has
+    interrupted the work.
+
+    A run that fails writes the reason to its folder, and the sweep continues.
+
+    until: the Unix time after which no run starts.
+    accept_changes: whether a run may continue although its code or its data have changed.
+    Raises: UserError if successive halving cannot rank the settings, or if the venue is broken.
+    """
+    with ExitStack() as stack:
+        dispatcher = _Dispatcher(folder, plan, venue, display, until, accept_changes)
+        stack.callback(dispatcher.unlock)  # only after the runs have stopped
+        stack.callback(venue.close)
+        if not isinstance(venue, Here):  # a run in this process handles signals itself
+            stack.enter_context(stopping(dispatcher.stop))
+        ladder = plan.ladder(folder)
+        if ladder is None:
+            dispatcher.work(plan.cells)
+        else:
+            ladder.climb(dispatcher.work_and_wait, lambda: display.look(now=True))
+    return dispatcher.stopped
+
+
+class _Dispatcher:
+    """Gives runs to a venue, whenever the venue has room."""
+
+    def __init__(
+        self,
+        folder: Path,
+        plan: SweepPlan,
+        venue: Venue,
+        display: SweepDisplay,
+        until: float,
+        accept_changes: bool,
+    ) -> None:
+        self.stopped = False
+        self._folder = folder
+        self._plan = plan
+        self._venue = venue
+        self._display = display
+        self._until = until
+        self._accept_changes = accept_changes
+        self._running: dict[futures.Future[Ending], Cell] = {}
+        #: The locks that this sweep holds, by the folders of their runs.
+        self._locks: dict[str, FileLock] = {}
+        self._warn = WarnOnce(_log)
+
+    def stop(self) -> None:
+        """Stop soon. A signal handler may call this method."""
+        self.stopped = True
+
+    def unlock(self) -> None:
+        """Leave all runs to other sweeps."""
+        while self._locks:
+            self._locks.popitem()[1].release()
+
+    def work_and_wait(self, cells: Sequence[Cell]) -> bool:
+        """Do these runs, and wait for those of other sweeps. Returns whether all have ended."""
+        while True:
+            self.work(cells)
+            if self.stopped:
+                return False
+            if all(has_ended(self._folder, cell) for cell in cells):
+                return True
+            if time.time() >= self._until:
+                return False
+            time.sleep(_REFRESH_S)
+
+    def work(self, cells: Sequence[Cell]) -> None:
+        """Do these runs, except for finished ones and those that another sweep has locked.
+
+        If a run ends its process again and again, the other runs are done before this is raised.
+        """
+        free = self._free(cells)
+        errors = []
+        while not self.stopped:
+            while len(self._running) < self._venue.places and (cell := next(free, None)):
+                self._begin(cell)
+            if not self._running:
+                break
+            for future in futures.wait(self._running, _REFRESH_S, futures.FIRST_COMPLETED).done:
+                cell = self._running.pop(future)
+                if error := future.exception():
+                    errors.append(error)
+                else:
+                    self._take(cell, future.result())
+            self._display.look()
+        if errors and not self.stopped:
+            raise errors[0]
+
+    def _free(self, cells: Sequence[Cell]) -> Iterator[Cell]:
+        """Yields each run that may begin, after locking it."""
+        locks = self._folder / ".locks"
+        locks.mkdir(exist_ok=True)
+        for cell in cells:
+            if time.time() >= self._until:
+                return
+            lock = FileLock(locks / f"{cell.folder}.lock")
+            try:
+                lock.acquire(timeout=0)
+            except Timeout:
+                continue
+            if has_ended(self._folder, cell):
+                lock.release()
+            else:
+                self._locks[cell.folder] = lock
+                yield cell
+
+    def _begin(self, cell: Cell) -> None:
+        run = RunContext(
+            cell.resolved.experiment,
+            self._folder / cell.folder,
+            code=cell.resolved.code,
+            clock=self._plan.clock,
+            accept_changes=self._accept_changes,
+            is_shortened=self._is_shortened(cell),
+        )
+        self._running[self._venue.begin(run)] = cell
+
+    def _is_shortened(self, cell: Cell) -> bool:
+        """Returns whether the run ends at a rung of a halving that is not the last one."""
+        halving = self._plan.halving
+        if halving is None:
+            return False
+        limit = halving.full(cell.resolved.experiment)
+        full = halving.full(self._plan.cells[0].resolved.experiment)
+        assert limit is not None  # Halving.check
+        assert full is not None
+        return not math.isclose(limit, full)
+
+    def _take(self, cell: Cell, ending: Ending) -> None:
+        place = self._folder / cell.folder
+        for warning in ending.warnings:
+            self._warn(warning, prefix=f"{cell.folder}: ")
+        if ending.folder is not None:
+            with writing(place):
+                unpack(ending.folder, place)
+        if ending.status == PAUSED:
+            self._begin(cell)
+            return
+        if ending.status == "stopped":
+            self.stopped = True
+            return
+        if ending.status == "failed":
+            place.mkdir(parents=True, exist_ok=True)
+            (place / FAILED).write_text(f"{ending.detail}\n", encoding="utf-8")
+        elif self._plan.halving is not None:
+            score(place)  # if there is no score, end the sweep now
+        self._locks.pop(cell.folder).release()
+        self._display.show_end(cell, ending.status)
+
+
+def try_again(folder: Path, plan: SweepPlan) -> None:
+    """Let failed runs start again, because the user may have corrected the cause.
+
+    If the user changed the run's code, the run starts from the beginning.
+    """
+    if ladder := plan.ladder(folder):
+        ladder.forget_failed()
+    for cell in plan.cells:
+        place = folder / cell.folder
+        experiment = cell.resolved.experiment
+        code = cell.resolved.code
+        if has_failed(place) and code_change(place, recorded(place), experiment, code):
+            shutil.rmtree(place)
+        (place / FAILED).unlink(missing_ok=True)

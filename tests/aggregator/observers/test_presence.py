@@ -1,0 +1,163 @@
+"""Who is here: said once, within bounds, whatever is sent."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fluffle.aggregator.ledger.experiment_record import trained_on, write_record
+from fluffle.aggregator.observers.presence import EVERY_S, LINES, MAX_REMEMBERED, SILENT_S, Presence
+from fluffle.aggregator.run_context import RunContext
+from fluffle.aggregator.service import AggregatorService
+from fluffle.broker import Envelope
+from fluffle.broker.embedded import EmbeddedBroker
+from fluffle.schemas import Event, Experiment, RunStamp
+from fluffle.schemas.wire.transfer_progress import QUEUED, Progress
+
+RUN = RunStamp(run_id="run", run_started=0, epoch=1)
+
+
+def joined(worker: str, slots: int | None = 4) -> Event:
+    return Event(run=RUN, kind="joined", worker=worker, slots=slots)
+
+
+def left(worker: str) -> Event:
+    return Event(run=RUN, kind="left", worker=worker)
+
+
+def test_who_joins_and_leaves_is_said_once(said: list[str]) -> None:
+    # Given
+    presence = Presence(lambda: 0.0)
+    # When: it joins, joins again (another leader), leaves, leaves again, and a stranger leaves
+    for event in (joined("a"), joined("a"), joined("b", None), left("a"), left("a"), left("c")):
+        presence.hear(event)
+    # Then
+    assert said == ["worker a joined (4 slots)", "worker b joined (1 slot)", "worker a left"]
+    assert (presence.workers, presence.slots) == (1, 1)
+
+
+def test_who_was_heard_of_last_and_who_says_that_it_trains_whom() -> None:
+    # Given three that came, one of which has said since that it trains somebody
+    now = 1.0
+    presence = Presence(lambda: now)
+    for worker in ("a", "b", "c"):
+        presence.hear(joined(worker))
+    now = 5.0
+    presence.hear(Event(run=RUN, kind="training", worker="a", client="7", slots=4))
+    # Then it comes first, and is told for a turn that was open then, and no later one
+    assert [name for name, _, _ in presence.newest(2)] == ["a", "c"]
+    assert (presence.workers, presence.slots) == (3, 12)
+    assert presence.trainer_of("7", since=4.0) == "a"
+    assert presence.trainer_of("7", since=6.0) is None
+    assert presence.trainer_of("8", since=0.0) is None
+
+
+def test_turns_without_a_worker_are_reported_once(said: list[str]) -> None:
+    # Given turns that no worker takes, for a minute and longer
+    now = 0.0
+    presence = Presence(lambda: now)
+    for now in (0.0, SILENT_S - 1, SILENT_S, 2 * SILENT_S):  # noqa: B007 read by the clock
+        presence.watch(0, turns=10)
+    # Then the log says it once, and again only after a worker was there
+    assert len(said) == 1
+    assert said[0].startswith("no worker is connected, and 10 turns wait")
+    presence.watch(1, turns=10)
+    for now in (0.0, SILENT_S):  # noqa: B007
+        presence.watch(0, turns=10)
+    assert len(said) == 2
+
+
+def test_a_flood_of_names_is_neither_printed_nor_remembered(said: list[str]) -> None:
+    # Given
+    now = 0.0
+    presence = Presence(lambda: now)
+    # When
+    for number in range(2 * MAX_REMEMBERED):
+        presence.hear(joined(f"w{number}"))
+    now = EVERY_S
+    presence.flush()
+    # Then
+    assert len(said) == LINES + 1
+    more = f"Workers joined or left {MAX_REMEMBERED - LINES} more times"
+    here = f"{MAX_REMEMBERED} workers, with {4 * MAX_REMEMBERED} slots in total"
+    assert said[-1] == f"{more}. The log does not show these events. Now there are {here}."
+
+
+def test_the_service_says_who_joined_this_run(tmp_path: Path, said: list[str]) -> None:
+    # Given: an aggregator that leads, and a worker that heard of its run
+    broker = EmbeddedBroker()
+    port = broker.aggregator()
+    port.lead(0.0)
+    tables = Experiment.model_validate({"task": {"clients": 2}})
+    service = AggregatorService(RunContext(tables, tmp_path, run_id="run"), port)
+    service.begin()
+    worker = broker.worker("w", 4)
+    # When
+    for run_id in ("run", "another"):
+        event = Event(run=RUN.model_copy(update={"run_id": run_id}), kind="joined", worker=run_id)
+        worker.emit(Envelope.of(event))
+    while service.pump(0.0):
+        pass
+    # Then
+    assert said[1:] == ["worker run joined (1 slot)"]
+    assert service.presence is not None
+    assert service.presence.workers == 1
+    service.close()
+
+
+def test_a_transfer_is_shown_until_the_next_message_or_for_a_while() -> None:
+    now = [0.0]
+    presence = Presence(lambda: now[0])
+    progress = Progress.of(Progress("downloading", 40, 225_000).headers())
+    for name in "ab":
+        presence.hear(joined(name), "", progress)
+    presence.saw("b")
+    assert [*map(presence.transfer_of, "ab")] == ["downloading, 40 %, 1.8 Mbit/s", ""]
+    now[0] = 60.0
+    assert presence.transfer_of("a") == ""
+
+
+def test_the_devices_that_workers_name_are_recorded_within_bounds(tmp_path: Path) -> None:
+    broker = EmbeddedBroker()
+    port = broker.aggregator()
+    port.lead(0.0)
+    tables = Experiment.model_validate({"task": {"clients": 2}})
+    service = AggregatorService(RunContext(tables, tmp_path, run_id="run"), port)
+    service.begin()
+    worker = broker.worker("w", 4)
+
+    def hear(name: str, device: str | None) -> None:
+        worker.emit(Envelope.of(joined(name), {"trained_on": device} if device else None))
+        while service.pump(0.0):
+            pass
+
+    for name, device in (("a", "GPU 1 (L4)"), ("b", "CPU"), ("c", "CPU"), ("old", None)):
+        hear(name, device)
+    write_record(tmp_path, tables)  # as a resumed run does
+    assert trained_on(tmp_path) == ["CPU", "GPU 1 (L4)"]
+    assert service.presence is not None
+    assert service.presence.trained_on == {"a": "GPU 1 (L4)", "b": "CPU", "c": "CPU"}
+    for number in range(40):
+        hear("liar", f"{number}\x07" + "x" * 400)
+    assert len(trained_on(tmp_path)) == 32
+    assert all(len(name) <= 100 and name.isprintable() for name in trained_on(tmp_path))
+    service.close()
+
+
+@pytest.mark.parametrize(
+    ("progress", "busy_s", "is_slow"),
+    [
+        (Progress("uploading", 5, 9), 40, True),
+        (Progress("uploading", 5, 9), 15, False),
+        (QUEUED, 40, False),
+    ],
+)
+def test_the_key_is_named_if_transfers_take_most_of_the_time(progress, busy_s, is_slow, said):
+    now = 0
+    presence = Presence(lambda: now)
+    for now in range(0, 300, 5):
+        presence.hear(joined("far"), progress=progress if now % 50 < busy_s else None)
+        advice = presence.slow_links.advice(now)
+    assert ("far spends 80 %" in advice) == is_slow
+    assert sum('transfer.bits = "auto"' in line for line in said) == is_slow

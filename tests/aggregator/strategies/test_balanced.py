@@ -1,0 +1,287 @@
+"""The default strategy, on least-squares problems whose optimum is known."""
+
+import heapq
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from fluffle.aggregator.ledger.view import opened
+from fluffle.aggregator.strategies.arithmetic.state_operations import entry_of
+from fluffle.aggregator.strategies.base import model_of
+from fluffle.aggregator.strategies.methods.balanced.cache_entries import SAMPLE_BYTES, last_deltas
+from fluffle.aggregator.strategies.methods.balanced.strategy import (
+    MAX_CLIENTS,
+    Balanced,
+    memory_note,
+    without_sites,
+)
+from fluffle.aggregator.strategies.methods.paced import Paced
+from fluffle.aggregator.verify.replay import replay
+from fluffle.base.sizes import MB
+from tests.aggregator.scripted_sites import SiteFederation
+
+KEY = "trainable/0"
+FEATURES = 5
+
+
+def balanced(clients, max_cache_bytes=MB):
+    return Balanced(clients, clients, max_cache_bytes, Paced(clients, quorum=3))
+
+
+def update(client, delta, examples=10):
+    tensors = {KEY: np.atleast_1d(np.asarray(delta, float))}
+    return SimpleNamespace(client=client, examples=examples, tensors=tensors)
+
+
+def step(strategy, state, *updates, staleness=0):
+    state = dict(state)
+    for one in updates:
+        state = strategy.accept(state, one, staleness)
+    return strategy.step(state)
+
+
+def weights(state):
+    return model_of(state)[KEY]
+
+
+class Site:
+    """Its data follow a line of its own. A training is one step of gradient descent, so FedAvg
+    ends exactly at the optimum of the pooled data.
+    """
+
+    def __init__(self, number, examples, seconds):
+        rng = np.random.default_rng(number)
+        self.name = f"site-{number}"
+        self.seconds = seconds
+        self.x = rng.normal(size=(examples, FEATURES)) * rng.uniform(0.5, 1.5, FEATURES)
+        self.y = self.x @ rng.normal(1, 2, FEATURES) + rng.normal(size=examples)
+        self.silent_from = np.inf
+
+    def delta(self, w):
+        return -0.2 * self.x.T @ (self.x @ w - self.y) / len(self.y)
+
+
+def optimum(sites):
+    x = np.vstack([site.x for site in sites])
+    return np.linalg.lstsq(x, np.concatenate([site.y for site in sites]))[0]
+
+
+def path(strategy, sites, seconds, spoil=lambda site, now, delta: delta):
+    """Returns the weights of all versions of a run with a quorum of 3."""
+    state = strategy.init({KEY: np.zeros(FEATURES)})
+    versions = [weights(state)]
+    trainings = [(site.seconds, number, 0) for number, site in enumerate(sites)]
+    heapq.heapify(trainings)
+    buffered = 0
+    while trainings[0][0] < seconds:
+        now, number, base = heapq.heappop(trainings)
+        site = sites[number]
+        if now >= site.silent_from:
+            continue
+        delta = spoil(site, now, site.delta(versions[base]))
+        staleness = len(versions) - 1 - base
+        state = strategy.accept(state, update(site.name, delta, len(site.y)), staleness)
+        buffered += 1
+        if buffered % 3 == 0:
+            state = strategy.step(state)
+            versions.append(weights(state))
+        heapq.heappush(trainings, (now + site.seconds, number, len(versions) - 1))
+    return np.array(versions)
+
+
+def distance(a, b):
+    return np.linalg.norm(a - b, axis=-1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sizes", [(40, 60, 100, 800), (800, 100, 60, 40)], ids=str)
+def test_the_model_ends_at_the_pooled_optimum_when_speeds_differ_a_hundredfold(sizes):
+    sites = [Site(k, n, t) for k, (n, t) in enumerate(zip(sizes, (1, 7, 30, 100), strict=True))]
+    best = optimum(sites)
+    assert distance(path(balanced(4), sites, 6000)[-1], best) < 1e-3 * np.linalg.norm(best)
+    if sizes[-1] == max(sizes):
+        assert distance(path(Paced(4, 3), sites, 6000)[-1], best) > 0.1 * np.linalg.norm(best)
+
+
+@pytest.mark.slow
+def test_a_silent_site_keeps_its_weight():
+    sites = [Site(0, 50, 1), Site(1, 50, 2), Site(2, 50, 3), Site(3, 500, 10)]
+    sites[-1].silent_from = 1000
+    assert distance(path(balanced(4), sites, 1200)[-1], optimum(sites)) < 0.02
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clients", [4, 6, 15, 40])
+@pytest.mark.parametrize("part", [0.3, 1.0, 1.5])
+def test_the_step_is_stable_on_a_quadratic_with_equal_delays(clients, part):
+    """The clients' optima lie far apart, so no delta is ever used up, and a_i cannot help."""
+    optima = np.random.default_rng(0).normal(0, 100, (clients, FEATURES))
+    optima += 1 - optima.mean(0)
+    sites = [Site(number, 10, 1) for number in range(clients)]
+    for site, own in zip(sites, optima, strict=True):
+        site.delta = lambda w, own=own: part * (own - w)
+    errors = distance(path(balanced(clients), sites, 60), 1)
+    assert errors[-clients:].max() < 0.05 * errors.max()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clients", [20, 30, 60])
+@pytest.mark.parametrize("part", [0.3, 1.2])
+def test_the_step_is_stable_if_clients_wait_for_their_turns(clients, part):
+    rng = np.random.default_rng(0)
+    optima = rng.normal(0, 100, (clients, FEATURES))
+    optima += 1 - optima.mean(0)
+    strategy = Balanced(clients, 15, MB, Paced(15, 3))
+    state = strategy.init({KEY: np.zeros(FEATURES)})
+    versions = [weights(state)]
+    for version in range(300):
+        staleness = min(version, 4)
+        chosen = rng.choice(clients, 3, replace=False)
+        sent = [update(str(c), part * (optima[c] - versions[-1 - staleness])) for c in chosen]
+        state = step(strategy, state, *sent, staleness=staleness)
+        versions.append(weights(state))
+    errors = distance(np.array(versions), 1)
+    assert errors[-20:].max() < 0.05 * errors.max()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bad", range(4))
+@pytest.mark.parametrize("length", [20, 1000])
+def test_one_bad_update_does_no_more_harm_than_in_a_round(bad, length):
+    sites = [Site(0, 50, 1), Site(1, 80, 3), Site(2, 300, 10), Site(3, 30, 40)]
+    spoiled = []
+
+    def spoil(site, now, delta):
+        if site is sites[bad] and now > 600 and not spoiled:
+            spoiled.append(now)
+            return np.full(FEATURES, length / FEATURES**0.5)
+        return delta
+
+    errors = distance(path(balanced(4), sites, 1400, spoil), optimum(sites))
+    in_a_round = length * len(sites[bad].y) / sum(len(site.y) for site in sites)
+    assert 0.5 * in_a_round < errors[len(errors) // 3 :].max() < 1.05 * in_a_round
+    assert errors[-1] < 0.01 * in_a_round
+
+
+@pytest.mark.parametrize(("examples", "is_remembered"), [(1000, True), (10, False)])
+def test_a_first_delta_may_be_as_much_longer_as_its_client_is_larger(examples, is_remembered):
+    strategy = balanced(3)
+    updates = update("a", 1), update("b", 1), update("large", 100, examples)
+    state = step(strategy, strategy.init({KEY: np.zeros(1)}), *updates)
+    assert bool(last_deltas(state)[entry_of("large")].tensors) == is_remembered
+
+
+def test_if_all_clients_answer_for_each_version_the_steps_are_those_of_fedavg():
+    strategy = balanced(2)
+    state = strategy.init({KEY: np.zeros(1)})
+    expected = 0.0
+    for first, second in [(1, 5), (-2, 3), (4, -400), (1, 1), (-3, -1), (2, 2)]:
+        state = step(strategy, state, update("a", first, 30), update("b", second, 10))
+        expected += 0.75 * first + 0.25 * second
+        assert weights(state) == pytest.approx([expected])
+
+
+def test_two_updates_of_a_client_in_one_buffer_count_as_their_mean():
+    strategy = balanced(2)
+    state = strategy.init({KEY: np.zeros(1)})
+    state = step(strategy, state, update("a", 1), update("a", 3), update("b", 4))
+    assert weights(state) == pytest.approx([3])
+
+
+def test_a_site_that_has_left_pulls_in_no_further_version():
+    strategy = balanced(2)
+    state = step(strategy, strategy.init({KEY: np.zeros(1)}), update("a", -1), update("b", 1))
+    buffered = strategy.accept(dict(state), update("b", 1), 0)
+    assert weights(strategy.step(without_sites(buffered, ["b"]))) == pytest.approx([-1])
+    assert weights(strategy.step(without_sites(buffered, ["a", "b"]))) == pytest.approx([0])
+    following = step(strategy, without_sites(state, ["b"]), update("a", -1))
+    assert weights(following) == pytest.approx([-1])
+    assert sum(bool(last.tensors) for last in last_deltas(following).values()) == 1
+
+
+def test_sites_that_join_do_not_exceed_the_limit_of_memory():
+    strategy = balanced(2, max_cache_bytes=2 * (SAMPLE_BYTES + 8))
+    state = strategy.init({KEY: np.zeros(1)})
+    state = step(strategy, state, *[update(str(n), 1, examples=n) for n in (5, 9, 2, 7)])
+    assert [name for name, last in last_deltas(state).items() if last.tensors] == ["7", "9"]
+
+
+@pytest.mark.parametrize(
+    ("clients", "training", "values", "why"),
+    [
+        (MAX_CLIENTS + 1, MAX_CLIENTS, 1, "more than 500 clients"),
+        (100, 10, 1, "fewer than 1 of 4 clients"),
+        (10, 10, 2_000_000, "max_cache_mb is 100"),
+    ],
+)
+def test_a_run_that_cannot_remember_has_the_formula_of_paced(clients, training, values, why):
+    paced = Paced(training, 3)
+    strategy = Balanced(clients, training, 100 * MB, paced)
+    model = {KEY: np.zeros(values)}
+    assert why in memory_note(strategy, strategy.init(model))
+    one = update("a", np.ones(values))
+    ours, theirs = (step(s, s.init(model), one) for s in (strategy, paced))
+    assert ours.keys() == theirs.keys()
+    assert np.array_equal(weights(ours), weights(theirs))
+
+
+def with_mean(client, mean, examples, delta=0):
+    one = update(client, delta, examples)
+    one.tensors["non_trainable/0"] = np.array([mean], np.float32)
+    return one
+
+
+def test_statistics_are_averaged_by_examples_also_with_clients_outside_the_buffer():
+    strategy = balanced(2)
+    state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
+    state = step(strategy, state, with_mean("slow", 10, 90), with_mean("fast", 0, 10))
+    state = step(strategy, state, with_mean("fast", 20, 10))
+    assert model_of(state)["non_trainable/0"] == pytest.approx([11])
+
+
+@pytest.mark.parametrize("is_in_buffer", [False, True], ids=["remembered", "very stale"])
+@pytest.mark.parametrize(("fades", "mean"), [(False, 55), (True, 10)])
+def test_statistics_of_long_gone_weights_do_not_count(is_in_buffer, fades, mean):
+    strategy = Balanced(2, 2, MB, Paced(2, 3), fades=fades)
+    state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
+    old, new = with_mean("slow", 100, 10, delta=1), with_mean("fast", 10, 10, delta=1)
+    state = step(strategy, state, new) if is_in_buffer else step(strategy, state, old, new)
+    for _ in range(40):
+        state = step(strategy, state, new)
+    if is_in_buffer:
+        state = step(strategy, strategy.accept(dict(state), old, 41), new)
+    assert model_of(state)["non_trainable/0"] == pytest.approx([mean], abs=0.01)
+
+
+def test_statistics_stay_if_all_belong_to_other_weights():
+    strategy = balanced(2)
+    state = strategy.init({KEY: np.zeros(1), "non_trainable/0": np.zeros(1, np.float32)})
+    state = step(strategy, state, with_mean("a", 7, 10, delta=1))
+    state = step(strategy, state, with_mean("a", 100, 10, delta=0), staleness=1)
+    assert model_of(state)["non_trainable/0"] == [7]
+
+
+def test_a_removed_site_is_forgotten_after_a_restart_and_in_a_replay(tmp_path):
+    aggregation = {"quorum": 2, "keep_updates": True}
+    run = SiteFederation(tmp_path, ["a", "b", "gone"], aggregation=aggregation)
+    for site in ("a", "gone", "b", "gone", "a"):
+        run.train(site)
+    run.service.leader.pause()
+    run.die()
+    run = SiteFederation(tmp_path, ["a", "b", "new"], aggregation=aggregation)
+    run.die()
+    run.start()
+    run.train("b")
+    remembered = last_deltas(run.coordinator.buffer.state)
+    assert [bool(remembered[entry_of(s)].tensors) for s in ("a", "b", "gone")] == [
+        True,
+        True,
+        False,
+    ]
+    run.train("new")
+    run.train("a")
+    run.die()
+    with opened(tmp_path) as ledger:
+        replayed = replay(ledger)
+    assert (replayed.versions, replayed.problem) == (4, None)

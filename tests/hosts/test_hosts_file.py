@@ -1,0 +1,73 @@
+"""The file of --hosts, as people write it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fluffle.base.errors import UserError
+from fluffle.hosts.hosts_file import read_hosts
+
+
+def words_of(tmp_path: Path, content: bytes) -> list[list[str]]:
+    (tmp_path / "hosts.txt").write_bytes(content)
+    return [destination.words for destination in read_hosts(tmp_path / "hosts.txt")]
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("gpu-1", "gpu-1"),
+        ("root@192.0.2.7  # the cheap one, it's a T4", "root@192.0.2.7"),
+        ("root@192.0.2.7:2222", "-p 2222 root@192.0.2.7"),
+        ("ssh://root@gpu.example:2222", "-p 2222 root@gpu.example"),
+        ("ssh -p 2222 root@192.0.2.7", "-p 2222 root@192.0.2.7"),
+        ("ssh root@192.0.2.7 -p2222 -i key", "-i key -p 2222 root@192.0.2.7"),
+        ("ssh -l me -J you@gate:22,inner gpu", "-J you@gate:22,inner me@gpu"),
+        ("ssh -p 22 root@gpu -L 8080:localhost:8080", "-p 22 root@gpu"),
+        ("me@lab.example@gate", "me@lab.example@gate"),
+        ("root@2001:db8::7", "root@2001:db8::7"),
+        ("ssh://[2001:db8::7]:2222", "-p 2222 2001:db8::7"),
+    ],
+)
+def test_the_forms_of_a_line(tmp_path: Path, line: str, words: str) -> None:
+    assert words_of(tmp_path, line.encode()) == [words.split()]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_file_from_any_editor(tmp_path: Path, encoding: str, said: list[str]) -> None:
+    text = "a\r\n\r\n# 租的机器\r\n  b:22 \r\nssh -p 22 b"
+    assert words_of(tmp_path, text.encode(encoding)) == [["a"], ["-p", "22", "b"]]
+    assert "line 5 repeats line 4" in said[0]
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("-oProxyCommand=true", "Remove -o"),
+        ("ssh -p 22 root@gpu -R 8080:localhost:8080", "Remove -R"),
+        ("root@-gpu", "not one SSH destination"),
+        ("gpu;true", "not one SSH destination"),
+        ("$(true)@gpu", "not one SSH destination"),
+        ("ssh -J 'a;true' gpu", "-J needs one valid value"),
+        ("root@gpu carrot", "not one SSH destination"),
+        ("ssh://root:carrot@gpu", "not one SSH destination"),
+        ("ssh", "not one SSH destination"),
+        ("ssh gpu -p", "-p needs one valid value"),
+        ("gpu:70000", "no port 70000"),
+        ("ssh -p 1 gpu:2", "named twice"),
+        ("'gpu", "quotation"),
+    ],
+)
+def test_a_wrong_line_is_named_without_its_password(tmp_path: Path, line: str, cause: str) -> None:
+    with pytest.raises(UserError, match=f"line 2: .*{cause}") as raised:
+        words_of(tmp_path, f"good\n{line}\n".encode())
+    assert "carrot" not in str(raised.value)
+
+
+def test_a_file_without_hosts(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="names no host"):
+        words_of(tmp_path, b"# none yet\n")
+    with pytest.raises(UserError, match="Name a file with one SSH destination"):
+        read_hosts(tmp_path / "root@gpu")

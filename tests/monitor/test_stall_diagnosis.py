@@ -1,0 +1,110 @@
+"""Why a run does not progress, as ``fluffle status`` and the live page say it."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+
+from fluffle.monitor.stall_diagnosis import (
+    why_it_waits,
+    why_no_room,
+    why_nobody_leads,
+    why_rejected,
+)
+from fluffle.schemas.wire.run_status import Depth, OpenTurn, Participant, RunStatus
+
+AT_WORK = Participant(name="far", slots=1, heard_at=0.0)
+IDLE = [OpenTurn(client=str(n), version=1, for_s=90.0) for n in range(3)]
+
+
+def glimpse(**what: Any) -> RunStatus:
+    """A run with three turns, of which worker w trains the oldest."""
+    busy = OpenTurn(client="0", version=1, for_s=90.0, worker="w")
+    usual = {
+        **{"run_id": "run", "epoch": 1, "at": 0.0, "name": "n", "task": "t", "strategy": "fedbuff"},
+        **{"mode": "concurrent", "clients": 9, "phase": "running", "version": 1, "of_versions": 9},
+        **{"counted": 3, "elapsed_s": 99.0, "trigger": "updates", "filled": 0, "goal": 3},
+        **{
+            "buffered": 0,
+            "in_flight": 3,
+            "concurrency": 3,
+            "workers": 1,
+            "slots": 1,
+            "present": [],
+        },
+        "depths": {"assignments": Depth(ready=2, consumers=1)},
+        "turns": [busy, *IDLE[1:]],
+    }
+    return RunStatus(**{**usual, **what})
+
+
+@pytest.mark.parametrize(
+    ("what", "says"),
+    [
+        ({}, ""),
+        ({"depths": {"assignments": Depth(ready=3, consumers=0)}}, "No worker is connected"),
+        ({"turns": IDLE}, "3 turns wait, but no worker has started any of them"),
+        ({"turns": IDLE, "virtual": True}, ""),
+        ({"in_flight": None, "turns": [], "workers": 0}, "No site is connected"),
+        ({"in_flight": None, "turns": [], "phase": "initialising"}, "An evaluator must make"),
+        ({"broker": "the broker has no memory left"}, "the broker has no memory left"),
+        ({"failed_in_a_row": 2, "failure": "KeyError"}, ""),
+        ({"failed_in_a_row": 3, "failure": "KeyError"}, "The last 3 trainings have failed"),
+        ({"in_flight": None, "pause_s": 200.0, "longest_pause_s": 90.0}, ""),
+        ({"in_flight": None, "pause_s": 600.0, "longest_pause_s": 90.0}, "No site has answered"),
+        ({"in_flight": None, "pause_s": 600.0, "present": [AT_WORK]}, ""),
+        ({"in_flight": None, "missing_sites": "Version 2 has waited"}, "Version 2 has waited"),
+        ({"busy": {"commit": 0.9}}, ""),
+        ({"busy": {"commit": 0.5}, "depths": {"updates": Depth(ready=9)}}, ""),
+        (
+            {"busy": {"fold": 0.2, "commit": 0.7}, "depths": {"updates": Depth(ready=9)}},
+            "The aggregator is the bottleneck: 9 updates wait, and it works 90% of the time",
+        ),
+        ({"broker": "", "ended": "finished", "turns": IDLE}, ""),
+    ],
+)
+def test_what_a_run_waits_for(what: dict[str, Any], says: str) -> None:
+    found = why_it_waits(glimpse(**what))
+    assert found.startswith(says)
+    assert bool(found) == bool(says)
+
+
+@pytest.mark.parametrize(
+    ("status", "ago_s", "led"),
+    [
+        ("running", 1.0, True),
+        ("running", 3600.0, False),
+        ("running", None, True),
+        ("stopped", None, False),
+        ("finished", None, True),
+    ],
+)
+def test_a_run_without_an_aggregator_says_so(status: str, ago_s: float | None, led: bool) -> None:
+    found = why_nobody_leads(status, None if ago_s is None else time.time() - ago_s)
+    assert found.startswith("" if led else "No aggregator leads this run")
+    assert bool(found) != led
+
+
+def test_only_an_aggregator_that_ended_in_order_has_logged_the_reason() -> None:
+    assert "last line" in why_nobody_leads("stopped", None)
+    killed = why_nobody_leads("running", time.time() - 3600)
+    assert "last line" not in killed
+    assert "kill -9" in killed
+
+
+def test_a_full_disk_is_named() -> None:
+    assert why_no_room(free=5_000_000, needed=5_000_000) == ""
+    assert why_no_room(free=4_999_999, needed=5_000_000).startswith("The disk of the run folder is")
+    assert why_no_room(free=0, needed=0)
+
+
+def test_updates_that_are_mostly_rejected_are_reported_with_the_reason() -> None:
+    assert why_rejected(257, {"late": 3}) == ""
+    assert why_rejected(0, {"unknown_run": 30}) == ""
+    found = why_rejected(257, {"too_stale": 340, "late": 3})
+    assert found.startswith(
+        "343 of 600 updates were rejected. The most common reason is too_stale: "
+    )
+    assert "aggregation.max_staleness" in found

@@ -1,0 +1,36 @@
+"""Lets a site compute in the test's process, for tests that bring their own trainer or clock."""
+
+from __future__ import annotations
+
+from fluffle.site.training_process.launcher import Launches
+from fluffle.site.training_process.protocol import Failure, Load, Loaded, Open, SitePlan
+from fluffle.site.training_process.request_handlers import Computation
+
+
+class _WithTaskOfProcess(Computation):
+    def ask(self, request, check=None):
+        """Loading would set up the process for this site alone."""
+        return Loaded() if isinstance(request, Load) else super().ask(request)
+
+
+def in_process(**arguments) -> Launches:
+    """arguments: those of ``Computation``."""
+
+    class InProcess(Launches):
+        def start(self, *_):
+            return _WithTaskOfProcess(**arguments)
+
+    return InProcess()
+
+
+def asking(plan, task):
+    """Returns an ``Ask`` for a task of this process."""
+    computation = Computation(open_task=lambda _: task)
+
+    def ask(request):
+        reply = computation.ask(request)
+        assert not isinstance(reply, Failure), reply
+        return reply
+
+    ask(Open(plan=SitePlan.of(plan)))
+    return ask

@@ -1,0 +1,3 @@
+from tests.site.training_process.harness import lab
+
+__all__ = ["lab"]

@@ -1,3 +1,0 @@
-from tests.worker.child.lab import lab
-
-__all__ = ["lab"]

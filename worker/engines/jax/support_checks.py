@@ -1,0 +1,193 @@
+"""Checks before a run whether the JAX engine supports the plan and the model. Also decides whether
+batches may be padded.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import Any
+
+import jax
+import keras
+
+from fluffle.schemas import Plan, UserError
+from fluffle.schemas.tables.training import TrainingTable
+from fluffle.worker.data.nested_arrays import mapped
+from fluffle.worker.keras_internals import layers_of
+from fluffle.worker.tasks.array_task import ArrayTask
+from fluffle.worker.tasks.keras.losses import ignores_class
+from fluffle.worker.tasks.task import StreamedTask, Task, examples_of
+from fluffle.worker.training.algorithms.base import Algorithm
+from fluffle.worker.training.keras.building import BUILDING
+from fluffle.worker.training.keras.local_state import recurrent_states
+from fluffle.worker.training.keras.variables import has_own, tables_of
+from fluffle.worker.type_aliases import Nested, Tensor
+
+_ENGINE = "training.engine = 'jax'"
+_INSTEAD = "remove training.engine to use TensorFlow"
+
+#: By default, the models of all lanes on a CPU have at most this many values together. Larger
+#: models train faster alone, because their lanes do not fit into a processor's cache.
+_IN_CACHE = 2_000_000
+#: The same for the weights and the layers' outputs on a GPU. With gradients and the optimizer's
+#: state, these values need about 2 GB.
+_ON_GPU = 100_000_000
+_LANES_ON_CPU = 8
+_LANES_ON_GPU = 256
+
+
+def check_plan(plan: Plan) -> None:
+    """Check that the JAX engine supports this plan."""
+    if plan.training.steps:
+        raise UserError(f"{_ENGINE} does not support training.steps: {_INSTEAD}")
+
+
+def check_algorithm(plan: Plan, algorithm: Algorithm) -> None:
+    """Check that a user's algorithm declares that it works on JAX."""
+    if "jax" not in algorithm.engines:
+        raise UserError(
+            f"{_ENGINE}: the algorithm {plan.training.algorithm!r} works only with TensorFlow. "
+            "Remove training.engine to use TensorFlow, or write the algorithm with keras.ops and "
+            "set engines = ('tensorflow', 'jax')"
+        )
+
+
+def check_task(task: Task) -> None:
+    """Check that the task has a Keras model, and examples in memory."""
+    if isinstance(task, ArrayTask):
+        raise UserError(f"{_ENGINE}: an ArrayTask trains with its own code: {_INSTEAD}")
+    if isinstance(task, StreamedTask):
+        raise UserError(f"{_ENGINE}: a StreamedTask is not supported: {_INSTEAD}")
+
+
+def check_supported(model: keras.Model) -> None:
+    """Check that the JAX engine trains this model correctly."""
+    own = next((m for m in ("train_step", "test_step") if has_own(model, m)), None)
+    if own is not None:
+        raise UserError(f"{_ENGINE} does not support a model with its own {own}: {_INSTEAD}")
+    if model.dtype_policy.name == "mixed_float16":
+        raise UserError(f"{_ENGINE} does not support loss scaling (mixed_float16): {_INSTEAD}")
+    for v in model.weights:
+        if v.dtype in ("float64", "int64", "uint64"):
+            raise UserError(
+                f"{_ENGINE} does not support the dtype {v.dtype} of {v.path}: {_INSTEAD}"
+            )
+    if tables_of(model) is not None:
+        raise UserError(f"{_ENGINE} does not support look-up layers: {_INSTEAD}")
+
+
+def convolves_on_cpu(model: keras.Model) -> bool:
+    """Returns whether the model has convolutions that run on a CPU. Several trainings of such a
+    model never share a program, because the CPU's caches are too small for them.
+    """
+    return _convolves(model) and jax.default_backend() == "cpu"
+
+
+def default_lanes(model: keras.Model, batch_size: int, platform: str) -> int:
+    """Returns how many equal clients train together if the plan does not say.
+
+    platform: JAX's name for the kind of device. The result does not depend on a GPU's memory, so
+    that a run compiles the same programs on every GPU.
+    """
+    weights = int(model.count_params())
+    if platform == "cpu":
+        return min(_LANES_ON_CPU, max(1, _IN_CACHE // weights))
+    outputs = _outputs_of(model)
+    if outputs is None:
+        return min(_LANES_ON_CPU, max(1, _ON_GPU // weights))
+    return min(_LANES_ON_GPU, max(1, _ON_GPU // (weights + batch_size * outputs)))
+
+
+def _outputs_of(model: keras.Model) -> int | None:
+    """Returns how many values all layers compute for one example. Returns None if Keras does not
+    know their shapes, as in a subclass of ``keras.Model``.
+    """
+    try:
+        outputs = keras.tree.flatten([layer.output for layer in model.layers])
+    except (AttributeError, ValueError):
+        return None
+    shapes = [output.shape[1:] for output in outputs]
+    if any(None in shape for shape in shapes):
+        return None
+    total = sum(math.prod(shape) for shape in shapes)
+    for inner in (layer for layer in model.layers if isinstance(layer, keras.Model)):
+        if (values := _outputs_of(inner)) is None:
+            return None
+        total += values
+    return int(total)
+
+
+def is_slower(model: keras.Model) -> bool:
+    """Returns whether this engine trains the model more slowly than TensorFlow. On CPUs, this is
+    true for depthwise convolutions, as the table in benchmarks/engines/README.md shows.
+    """
+    names = [type(layer).__name__ for layer in layers_of(model)]
+    by_channel = any("Depthwise" in name or "Separable" in name for name in names)
+    return by_channel and convolves_on_cpu(model)
+
+
+def _convolves(model: keras.Model) -> bool:
+    return any("Conv" in type(layer).__name__ for layer in layers_of(model))
+
+
+def steps_plainly(table: TrainingTable, algorithm: Algorithm, model: keras.Model) -> bool:
+    """Returns whether each step is plain SGD: w - rate x gradient of the task's loss."""
+    own = type(algorithm)
+    plain = Algorithm
+    return (
+        table.optimizer.lower() == "sgd"
+        and not (table.momentum or table.optimizer_parameters or table.micro_batch_size)
+        and (own.loss, own.gradients, own.phases) == (plain.loss, plain.gradients, plain.phases)
+        and all(v.constraint is None for v in model.trainable_variables)
+        and not _convolves(model)
+    )
+
+
+def decides_alone(task: Task, model: keras.Model) -> bool:
+    """Returns whether each example's part of the loss depends only on this example. Batches may be
+    padded only if the result is True.
+
+    The answer is False if the examples of a batch affect each other, for example through batch
+    statistics, states or masks. The answer is also False if layers add losses, or if the loss is
+    not a mean over the batch. The answer is also False for a model with several outputs, because
+    Keras multiplies each output's loss by a weight that depends on the size of the batch.
+    """
+    if model.non_trainable_weights or recurrent_states(model):
+        return False
+    if has_own(model, "compute_loss") or has_own(model, "compute_metrics"):
+        return False  # these may ignore the weights that hide the padding
+    if len(getattr(model, "outputs", None) or (0,)) > 1:
+        return False
+    for layer in layers_of(model):
+        masks = getattr(layer, "mask_zero", False) or isinstance(layer, keras.layers.Masking)
+        if masks or getattr(layer, "activity_regularizer", None) is not None:
+            return False
+    are_means = all(_is_mean(loss) for loss in keras.tree.flatten(model.loss))
+    return are_means and not _adds_losses(task, model)
+
+
+def _adds_losses(task: Task, model: keras.Model) -> bool:
+    """Returns whether a layer calls ``add_loss`` in a traced trial, which computes nothing."""
+    if all(type(layer).__module__.startswith("keras.") for layer in (model, *layers_of(model))):
+        return False
+
+    def losses(trained: list[Tensor], others: list[Tensor], x: Nested) -> Any:
+        inputs = task.preprocess(x)
+        return model.stateless_call(trained, others, inputs, training=True, return_losses=True)[2]
+
+    trained = [variable.value for variable in model.trainable_variables]
+    others = [variable.value for variable in model.non_trainable_variables]
+    penalties = sum(weight.regularizer is not None for weight in model.trainable_weights)
+    for part in ("dataset", "test"):  # an evaluator may only have test examples
+        with suppress(Exception), BUILDING:  # a training reports the errors of the task
+            x = mapped(lambda array: array[:2], examples_of(task, part).x)
+            return len(jax.eval_shape(losses, trained, others, x)) > penalties
+    return True
+
+
+def _is_mean(loss: Any) -> bool:
+    """Returns whether the loss divides by the examples. With ``ignore_class``, it does not."""
+    if not isinstance(loss, keras.losses.Loss):
+        return True
+    return loss.reduction == "sum_over_batch_size" and not ignores_class(loss)

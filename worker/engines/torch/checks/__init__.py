@@ -1,0 +1,1 @@
+"""Tries a ``TorchTask`` before a run."""

@@ -1,0 +1,333 @@
+"""Tries a ``TorchTask`` on a few examples, so that a mistake is named before the run."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from contextlib import suppress
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from itertools import chain
+from weakref import WeakSet, WeakValueDictionary
+
+import numpy as np
+import torch
+
+from fluffle.base.global_random import seeded
+from fluffle.plugins.registry import error_line
+from fluffle.schemas import Experiment, Plan, UserError
+from fluffle.worker.checks.data_warnings import doubt_without_model
+from fluffle.worker.checks.labels import check_arrays
+from fluffle.worker.checks.logger import log
+from fluffle.worker.checks.metrics import check_metrics
+from fluffle.worker.data.nested_arrays import leaves, named_leaves
+from fluffle.worker.engines.torch.checks.metrics import try_metrics
+from fluffle.worker.engines.torch.checks.outputs import (
+    advice,
+    check_targets,
+    doubt_counted,
+    doubt_outputs,
+)
+from fluffle.worker.engines.torch.checks.task_summary import (
+    check_label,
+    log_label,
+    log_training_step,
+)
+from fluffle.worker.engines.torch.contract.probe import Probe
+from fluffle.worker.engines.torch.contract.resolution import warnings_of
+from fluffle.worker.engines.torch.device.error_hints import naming_remedies
+from fluffle.worker.engines.torch.device.memory import note_training
+from fluffle.worker.engines.torch.device.selection import on_one_core
+from fluffle.worker.engines.torch.lightning_counters import REMEDY
+from fluffle.worker.engines.torch.model.peft_adapters import warning_of_base
+from fluffle.worker.engines.torch.model.weights import Weights, new_model
+from fluffle.worker.engines.torch.step.metric_meter import Meter
+from fluffle.worker.engines.torch.tensors import shown, view_of
+from fluffle.worker.engines.torch.trainer import TorchTrainer
+from fluffle.worker.tasks.registry import load_task, users_code
+from fluffle.worker.tasks.task import Task, examples_of
+from fluffle.worker.tasks.torch.task import TorchTask, has_collate, has_step, loading_of, part_read
+from fluffle.worker.type_aliases import Nested
+
+#: The number of examples that are read twice. A random flip leaves fewer examples equal by chance.
+_COMPARED = 16
+#: The factor by which a trial moves the weights, and the share by which equal losses may differ.
+_MOVED = 0.5
+_ROUNDING = 1e-6
+#: The share by which equal gradients may differ in float32, and with fewer bits.
+_OF_GRADIENTS = 5e-3
+_OF_COARSE_GRADIENTS = 5e-2
+#: Values of Lightning's counters with which the loss must be that of 0.
+_LATER = (1, 10, 1000, 1_000_003)
+
+#: The tasks that this process has tried.
+_tried: WeakSet[Task] = WeakSet()
+
+
+def try_out(plan: Plan, experiment: Experiment | None = None) -> None:
+    """Try the training examples; with an experiment, also the test examples."""
+    # On a busy machine, several threads would mostly wait for each other.
+    with on_one_core(), naming_remedies(), users_code(load_task(plan)):
+        _try_parts(plan, experiment)
+
+
+def try_once(plan: Plan) -> None:
+    """Try the training examples, unless this process has tried the task."""
+    if load_task(plan) not in _tried:
+        try_out(plan)
+
+
+def _try_parts(plan: Plan, experiment: Experiment | None) -> None:
+    trainer = _with_new_model(plan)
+    task = trainer.task
+    has_test = experiment is not None
+    parts = ("dataset", "test") if has_test else ("dataset",)
+    # A sweep warns only once. Workers do not repeat what was said before the run.
+    warns = log.isEnabledFor(logging.WARNING) and (has_test or not task.clients)
+    for part in parts:
+        check_arrays(part, examples_of(task, part))
+        probe = trainer.prepared(part, training=part == "dataset")
+        metrics, outputs = _try_batch(trainer, probe)
+        if warns and part == parts[-1]:
+            doubt_outputs(probe, outputs)
+            _doubt_test_batches(trainer.prepared(part, training=False))
+        if part == "test":
+            metrics |= try_metrics(trainer, warns)
+            check_metrics(metrics, experiment, task, probe.objective.resolved.ignored)
+        else:
+            check_metrics(metrics, None)
+    check_label(task)
+    with seeded(trainer.plan.seed):
+        trainer.sampler.drawn()
+    has_inputs = all(part_read(task, part).items is None for part in parts)
+    if has_test and has_inputs:
+        _refuse_own_collate(task)
+    probe = trainer.prepared("dataset", training=True)
+    repeats = _warn_of_own_generator(trainer, probe) if warns else False
+    _try_again(trainer, probe, warns=repeats)
+    if warns:
+        doubt_without_model(task, has_test, has_inputs, probe.objective.takes_classes)
+        _warn_of_named_frozen(plan, trainer.weights)
+        log_label(task)
+        log_training_step(task, trainer.model)
+        doubt_counted(probe)
+        if probe.size < plan.training.batch_size:
+            _doubt_parts(probe)
+        others = warning_of_base(trainer.model), trainer.sampler.warning()
+        for line in filter(None, [*warnings_of(task).values(), *others]):
+            log.warning("%s", line)
+    _tried.add(task)
+
+
+def _with_new_model(plan: Plan) -> TorchTrainer:
+    """Returns a trainer. Raises: UserError if two models of the task have a tensor in common."""
+    task = load_task(plan)
+    assert isinstance(task, TorchTask)
+    model = new_model(task, plan.seed)
+    # What only this model has is freed, so the process never holds two models.
+    parts = chain(model.parameters(), model.buffers(), model.modules())
+    earlier = WeakValueDictionary({id(part): part for part in parts})
+    del model, parts
+    trainer = TorchTrainer(plan)
+    layers = dict(trainer.model.named_modules(remove_duplicate=False))
+    for key, tensor in trainer.model.state_dict(keep_vars=True).items():
+        # On a GPU, a layer has new buffers.
+        if id(tensor) in earlier or id(layers.get(key.rpartition(".")[0])) in earlier:
+            raise UserError(
+                f"model() returns the same weight {key} at each call, so one training would change "
+                "the start of another. Make the layers in model(), or use copy.deepcopy."
+            )
+    return trainer
+
+
+def _refuse_own_collate(task: TorchTask) -> None:
+    has_own = has_collate(task) or loading_of(task).test_collate
+    if has_own and not part_read(task, "dataset").is_of_tensors:
+        raise UserError(
+            "collate has no effect, because the examples are arrays, which Fluffle cuts into "
+            "batches itself. Pass a TensorDataset, or use augment or preprocess instead."
+        )
+
+
+def _doubt_parts(probe: Probe) -> None:
+    """Warn if micro batches do not give the gradient of the whole batch."""
+    objective = probe.objective
+    is_open = objective.has_own_loss and loading_of(objective.task).batch_weight is None
+    sizes = (one.element_size() for one in objective.model.parameters())
+    is_coarse = objective.task.mixed_precision or min(sizes) < 4
+    remedy = (
+        f"State what the loss divides by, as in {probe.weight_example()}, "
+        "or batch_weight='examples'."
+    )
+    share = probe.difference(of_gradients=True)
+    if share is None and is_open:
+        log.warning(
+            "Fluffle cannot check that micro batches give the gradient of the whole batch, because "
+            f"the task draws random numbers or takes only some batches. {remedy}"
+        )
+    elif share and share > (_OF_COARSE_GRADIENTS if is_coarse else _OF_GRADIENTS):
+        log.warning(
+            f"with micro batches, a trial's gradient is {share:.0%} off that of the whole batch. "
+            f"{remedy if is_open else 'Check batch_weight, if you have stated it.'} If the "
+            "examples of a batch affect each other, remove training.micro_batch_size."
+        )
+
+
+def _bytes_in(values: Nested) -> tuple[bytes, ...]:
+    tensors = (one for one in leaves(values) if isinstance(one, torch.Tensor))
+    return tuple(view_of(one.to_dense()).tobytes() for one in tensors)
+
+
+def _doubt_test_batches(probe: Probe) -> None:
+    """Warn if the ``collate`` of the trainings changes the examples of evaluations at random."""
+    task = probe.objective.task
+    if not has_collate(task) or loading_of(task).test_collate:
+        return
+    made = set()
+    for seed in range(_COMPARED // 2):
+        with seeded(seed):
+            made.add(hash(_bytes_in(probe.batches.take(probe.indices, seeds_items=True)[:2])))
+    if len(made) > 1:
+        log.warning(
+            "collate changes the test examples at random, as MixUp does. Give evaluations their "
+            "own, as in test_collate=default_collate. If you want this, pass the same function."
+        )
+
+
+def _warn_of_own_generator(trainer: TorchTrainer, probe: Probe) -> bool:
+    """Warn if the seed does not decide what a training batch contains. Returns whether it does."""
+    indices = np.arange(_COMPARED, dtype=np.int32) % len(probe.batches)
+
+    def inputs() -> object:
+        with seeded(probe.seed):
+            drawn = trainer.sampler.drawn().tobytes()
+            batches = probe.batches.of(indices, len(probe.indices))
+            return drawn, [_bytes_in(trainer.task.augment(batch.x)) for _, batch in batches]
+
+    repeats = inputs() == inputs()
+    if not repeats:
+        log.warning(
+            "the training examples, their sampler or their augmentation use a random generator of "
+            "their own, so this run cannot be repeated exactly. Use the global generators, such "
+            "as torch.rand_like."
+        )
+    return repeats
+
+
+def _try_again(trainer: TorchTrainer, probe: Probe, warns: bool) -> None:
+    """Check that the loss depends on what it should. The trial moves the weights, because only then
+    does an averaged teacher change.
+    """
+    task = trainer.task
+    first = float(probe.result(_MOVED).loss.detach())
+    trainer.weights.check_frozen()
+
+    def differs(other: Probe) -> bool:
+        return abs(float(other.result(_MOVED).loss.detach()) - first) > _ROUNDING * abs(first)
+
+    for value in _LATER if trainer.counters.read else ():
+        trainer.counters.value = value
+        if differs(probe):
+            raise UserError(
+                f"the loss depends on self.{' or self.'.join(sorted(trainer.counters.read))}, "
+                f"which only Lightning's Trainer counts. {REMEDY}"
+            )
+    trainer.counters.value = 0
+    if warns and has_step(task) and task.loss is not None:
+        with suppress(Exception):  # the step needs its loss
+            without = copy.copy(probe.objective)
+            without.task = copy.copy(task)
+            without.task.loss = None
+            if not differs(replace(probe, objective=without)):
+                log.warning("step() gives the same without self.loss. Call it, or remove loss.")
+    if warns and probe.objective.has_step and differs(probe):
+        log.warning(
+            "step() gives another loss for the same weights and examples, so it keeps something "
+            "outside the model, such as a teacher or a counter. Clients do not send this, and "
+            "share it with the other clients of their process. Make it a layer or a buffer of the "
+            "model."
+        )
+
+
+def _try_batch(trainer: TorchTrainer, probe: Probe) -> tuple[dict[str, float], Nested]:
+    """Try one batch. Returns the names of its metrics, as keys, and its outputs."""
+    part, size = probe.batches.part, len(probe.indices)
+    probe.reset(probe.training)
+    attributes = {path: vars(layer).copy() for path, layer in trainer.model.named_modules()}
+    with seeded(probe.seed), torch.set_grad_enabled(probe.training):
+        batch = probe.batch()
+        outputs = None
+        try:
+            with probe.objective.forward_pass(size):
+                forward = probe.objective.forward(batch)
+                outputs = forward.outputs
+                check_targets(probe, outputs, batch)
+                result = probe.objective.result_of(batch, forward)
+        except UserError:
+            raise
+        except Exception as error:
+            line = error_line(error, trainer.task).rstrip(".")
+            if probe.objective.has_step and not has_step(trainer.task):
+                raise UserError(
+                    f"the model's training_step fails: {line}. "
+                    "If it needs self.trainer, give the task a loss= or a step= instead."
+                ) from error
+            is_of_tensors = isinstance(error, RuntimeError | ValueError | IndexError | TypeError)
+            if probe.objective.has_step or not is_of_tensors:
+                raise
+            raise UserError(
+                f"{part}(): the model or the loss does not accept a batch of {_shown(batch.x, 'x')}"
+                f" and {_shown(batch.y, 'y')}: {line}.{advice(probe.objective, batch, outputs)}"
+            ) from error
+        if probe.training:
+            if not result.loss.requires_grad:
+                raise UserError(
+                    "the loss does not depend on a trainable weight. Do not call detach(), item() "
+                    "or argmax() between the model and the loss."
+                )
+            note_training(trainer.weights.parameters)
+            result.loss.backward()
+            if all(parameter.grad is None for parameter in trainer.model.parameters()):
+                raise UserError(
+                    "the loss comes from another model than the one that clients train. In step(), "
+                    "call the argument model. If you have replaced forward(), give torch_task a "
+                    "function that makes the model."
+                )
+    _check_unchanged(trainer.weights, attributes)
+    meter = Meter(probe.objective, {})
+    meter.add(size, result)
+    return dict.fromkeys(meter.means, 0.0), result.outputs
+
+
+def _check_unchanged(weights: Weights, before: dict[str, dict[str, object]]) -> None:
+    """Raises: UserError if a layer has initialised itself from a batch, and noted this in a flag.
+
+    before: the attributes that each layer had before the batch.
+    """
+    layers = dict(weights.model.named_modules())
+    parameters = dict(weights.model.named_parameters())
+    for name, key in [*weights.keys.items()][: len(weights.parameters)]:  # the trainable ones
+        path = key.rpartition(".")[0]
+        for flag, value in vars(layers[path]).items():
+            is_set = isinstance(value, int) and value != before[path].get(flag)
+            if is_set and not np.array_equal(view_of(parameters[key]), weights.first[name]):
+                raise UserError(
+                    f"the model's first batch sets {key} and the attribute {flag}. Clients do not "
+                    f"send attributes, so each would set {key} again. Keep {flag} in a buffer, "
+                    "with register_buffer."
+                )
+
+
+def _shown(values: object, name: str) -> str:
+    return ", ".join(f"{own} {shown(value)}" for own, value in named_leaves(values, name))
+
+
+def _warn_of_named_frozen(plan: Plan, weights: Weights) -> None:
+    frozen = [key for key, name in weights.names.items() if weights.groups[name] == "freeze"]
+    for group in ("send", "keep"):
+        patterns = getattr(plan.weights, group, None) or ()
+        if named := [key for key in frozen if any(fnmatchcase(key, one) for one in patterns)]:
+            log.warning(
+                f"weights.{group} names {named[0]}, but it has requires_grad = False, so it stays "
+                "frozen. To let a strategy change it, name it in weights.receive."
+            )

@@ -1,0 +1,62 @@
+"""Tries a ``TorchTask``'s metrics on a few test examples."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+
+from fluffle.base.global_random import seeded
+from fluffle.schemas import UserError
+from fluffle.schemas.metrics.criterion import NAMED
+from fluffle.worker.checks.batch_means import Array, doubt_means, examples_to_try
+from fluffle.worker.engines.torch.device.selection import device
+from fluffle.worker.engines.torch.step.forward_and_loss import LossInputs
+from fluffle.worker.engines.torch.tensors import tensor_of, view_of
+from fluffle.worker.engines.torch.trainer import TorchTrainer
+from fluffle.worker.metrics.kinds import OverAll
+from fluffle.worker.metrics.regression import REGRESSION
+from fluffle.worker.training.model_trainer import test_indices
+
+
+def try_metrics(trainer: TorchTrainer, warns: bool) -> dict[str, float]:
+    """Returns the metrics with the first weights, if some are over all examples.
+
+    warns: whether to warn of functions of a batch that are no mean.
+    """
+    metrics = trainer.metrics
+    functions = {name: one for name, one in metrics.of_batch.items() if callable(one)}
+    if warns and functions:
+        _doubt(trainer, functions)
+    if not metrics.over_all:
+        return {}
+    measure = partial(trainer.measure, metrics.over_all, trainer.weights.first, "test")
+    with suppress(UserError):  # a metric may need classes that these examples lack
+        return measure(examples_to_try(trainer.task))
+    return measure(test_indices(trainer.plan, trainer.task))
+
+
+def _doubt(trainer: TorchTrainer, functions: dict[str, Any]) -> None:
+    probe = trainer.prepared("test", training=False)
+    seen: list[Any] = []
+
+    def keep(outputs: Any, y: Any) -> float:
+        seen.extend((outputs, y))
+        return 0.0
+
+    def value(name: str, outputs: Array, y: Array) -> float:
+        plain = LossInputs(*(tensor_of(one).to(device()) for one in (outputs, y)))
+        return float(probe.objective.metric_of(name, plain))
+
+    indices = examples_to_try(trainer.task)
+    # Batches of different shapes cannot be joined.
+    for tried in (indices, indices[: probe.size]):
+        with suppress(UserError):
+            trainer.measure({"": OverAll(keep)}, trainer.weights.first, "test", tried)
+            break
+    if seen and all(isinstance(one, torch.Tensor) for one in seen):
+        with seeded(trainer.plan.seed), torch.no_grad():
+            values = {name: partial(value, name) for name in functions}
+            doubt_means(values, view_of(seen[0]), view_of(seen[1]), (*NAMED, *REGRESSION))

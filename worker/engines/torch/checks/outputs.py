@@ -1,0 +1,149 @@
+"""Checks before a run whether the outputs and the targets fit the loss and the metrics."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from fluffle.schemas import UserError
+from fluffle.worker.checks.logger import log
+from fluffle.worker.checks.missing_values import example_with
+from fluffle.worker.data.nested_arrays import is_structured
+from fluffle.worker.engines.torch.contract.probe import Probe
+from fluffle.worker.engines.torch.data.batches import TorchBatch
+from fluffle.worker.engines.torch.step.forward_and_loss import Objective
+from fluffle.worker.engines.torch.step.predictions import THRESHOLDS, aligned
+from fluffle.worker.engines.torch.tensors import view_of
+from fluffle.worker.tasks.task import examples_of
+from fluffle.worker.tasks.torch.task import loading_of
+from fluffle.worker.type_aliases import Nested
+
+#: With the weights multiplied by these factors, logits leave the range of probabilities.
+_FACTORS = (16.0, -16.0)
+_OF_LABELS = (nn.BCEWithLogitsLoss, nn.BCELoss, nn.MultiLabelSoftMarginLoss)
+
+
+def check_targets(probe: Probe, outputs: Nested, batch: TorchBatch) -> None:
+    """Check the targets before the loss gets them: on a GPU, a wrong class would end the
+    process."""
+    objective, y = probe.objective, batch.y
+    if not (isinstance(outputs, torch.Tensor) and isinstance(y, torch.Tensor)):
+        return
+    if objective.is_loss(nn.SoftMarginLoss, nn.HingeEmbeddingLoss):
+        _refuse(probe, y, lambda labels: abs(labels) != 1, "this loss takes the labels -1 and 1.")
+    elif loading_of(objective.task).outputs in THRESHOLDS or objective.is_loss(*_OF_LABELS):
+        rule = "labels for yes or no must be 0 to 1. Convert them, as in y == 2 or y / 255."
+        more = " If your loss leaves this label out, state ignore_index=." * objective.has_own_loss
+        _refuse(probe, y, lambda labels: (labels < 0) | (labels > 1), rule + more)
+    elif objective.takes_classes:
+        # The model may have squeezed a batch of one example.
+        shape = (1, *outputs.shape) if outputs.ndim == 1 == y.numel() else outputs.shape
+        if len(shape) < 2 or shape[1] == 1:
+            raise UserError(
+                "the model has one output, but the cross-entropy needs one for each class. For two "
+                "classes use loss=nn.BCEWithLogitsLoss(), and for numbers loss=nn.MSELoss()."
+            )
+        if y.shape != shape:
+            rule = (
+                "classes are whole numbers. If the targets have fractions, use loss=nn.MSELoss()."
+            )
+            _refuse(probe, y, lambda labels: labels % 1 != 0, rule)
+        rule = f"the model has {shape[1]} outputs, so labels must be 0 to {shape[1] - 1}."
+        numbering = " A reader numbers the classes from 0 if you list them in classes=[…]."
+        more = advice(objective, batch, outputs) if len(shape) > 2 else numbering
+        _refuse(probe, y, lambda labels: (labels < 0) | (labels >= shape[1]), rule + more)
+
+
+def advice(objective: Objective, batch: TorchBatch, outputs: Nested) -> str:
+    """Returns what may help if the model or the loss refuses this batch."""
+    if isinstance(batch.x, dict) and "input_ids" in batch.x:
+        return " A model from transformers computes its own loss: return model(**batch) in step()."
+    if objective.takes_classes and getattr(outputs, "ndim", 0) > 2:
+        return (
+            " PyTorch takes the classes from axis 1. If they are on the last axis, let the model "
+            "return logits.movedim(-1, 1)."
+        )
+    if (
+        batch.collated
+        and isinstance(batch.collated.given, list | tuple)
+        and len(batch.collated.given) > 2
+    ):
+        return " If y is not the label, set label= to its position in both items and batches."
+    return ""
+
+
+def _refuse(probe: Probe, y: torch.Tensor, is_wrong: Any, rule: str) -> None:
+    """Raises: UserError if a label of the examples, or of their trial batch ``y``, is wrong."""
+    objective, part = probe.objective, probe.batches.part
+    labels = examples_of(objective.task, part).y
+    # Large labels are not listed, and a collate may change the labels.
+    if is_structured(labels) or not np.isin(view_of(y), np.asarray(labels)[probe.indices]).all():
+        labels = view_of(y)
+    labels = np.atleast_1d(labels)
+    may_ignore = objective.takes_classes or objective.has_own_loss
+    wrong = np.argwhere(is_wrong(labels) & ~(may_ignore & (labels == objective.resolved.ignored)))
+    if len(wrong):
+        label = f"the label {labels[tuple(wrong[0])]}"
+        raise UserError(
+            f"{example_with(objective.task, part, int(wrong[0][0]), label)}, but {rule}"
+        )
+
+
+def doubt_outputs(probe: Probe, outputs: Nested) -> None:
+    """Warn if a batch's outputs are not what the loss takes, or what the task has stated."""
+    objective = probe.objective
+    if not isinstance(outputs, torch.Tensor):
+        return
+
+    def stay_shares(factor: float) -> bool:
+        with suppress(Exception):  # the model may refuse such weights
+            moved = probe.result(factor).outputs
+            return bool(((moved >= 0) & (moved <= 1)).all())
+        return False
+
+    are_shares = bool(((outputs >= 0) & (outputs <= 1)).all() and outputs.any())
+    slow = "the model returns probabilities, but the loss takes logits, so it will learn slowly."
+    is_softmax = are_shares and outputs.ndim > 1 and ((outputs.sum(1) - 1).abs() < 1e-4).all()
+    if is_softmax and objective.is_loss(nn.CrossEntropyLoss):
+        log.warning("%s Remove the softmax at the end of the model.", slow)
+    elif is_softmax and objective.has_own_loss and loading_of(objective.task).outputs == "classes":
+        log.warning("the outputs are no logits. State outputs='class_probabilities'.")
+    elif (
+        objective.resolved.outputs_kind == "logit"
+        and are_shares
+        and all(map(stay_shares, _FACTORS))
+    ):
+        log.warning("%s Remove the sigmoid at the end of the model.", slow)
+    elif objective.resolved.outputs_kind == "probability" and outputs.any() and not are_shares:
+        log.warning("the outputs are no probabilities. State outputs='logit'.")
+    elif objective.is_loss(nn.NLLLoss, nn.KLDivLoss) and (outputs > 0).any():
+        log.warning("the loss takes logarithms of probabilities. End the model with LogSoftmax.")
+
+
+def doubt_counted(probe: Probe) -> None:
+    """Warn if the metrics count targets whose outputs get no gradient from the user's loss."""
+    objective = probe.objective
+    is_default = objective.task.metrics is None and objective.resolved.outputs_kind
+    if not (objective.has_own_loss and (is_default or objective.metrics.names)):
+        return
+    unused: set[float] = set()
+    used: set[float] = set()
+    with suppress(Exception), torch.enable_grad():  # a step may return outputs without a gradient
+        for indices in probe.samples():
+            result = probe.steady_result(indices, training=True)
+            (gradient,) = torch.autograd.grad(result.loss, result.forward.outputs)
+            gradient, y = aligned(objective.resolved.outputs_kind, gradient, result.batch.y)
+            counts = gradient != 0 if gradient.shape == y.shape else gradient.any(1)
+            unused |= {*y[~counts].tolist()} - {objective.resolved.ignored}
+            # A hinge loss leaves out single examples, so outside sequences only whole labels count.
+            used |= {*y[counts].tolist()} if y.numel() == len(y) else set()
+    if labels := unused - used:
+        log.warning(
+            f"the loss leaves out targets with the label {min(labels):g}, but the metrics count "
+            f"them. If this label marks only padding, state ignore_index={min(labels):g}. "
+            "Otherwise give such targets the label -100."
+        )

@@ -1,0 +1,1 @@
+"""Builds, saves, loads and applies a task's model."""

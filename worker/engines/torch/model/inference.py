@@ -1,0 +1,33 @@
+"""Applies a trained PyTorch model to the inputs of a table."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from fluffle.worker.data.nested_arrays import mapped
+from fluffle.worker.engines.torch.step.forward_and_loss import called
+from fluffle.worker.tasks.task import Task
+
+_BATCH_SIZE = 1024
+
+
+def outputs_of(model: nn.Module, task: Task, x: NDArray[np.float32]) -> Any:
+    """Returns the model's outputs as arrays."""
+    dtype = next((p.dtype for p in model.parameters() if p.is_floating_point()), torch.float32)
+    batches = []
+    with torch.no_grad():
+        for inputs in torch.from_numpy(x).to(dtype).split(_BATCH_SIZE):
+            outputs = called(model, task.preprocess(inputs))
+            batches.append(getattr(outputs, "logits", outputs))
+    return mapped(_joined, *batches)
+
+
+def _joined(*parts: torch.Tensor) -> NDArray[Any]:
+    # A model that squeezes its outputs returns one number for a batch of one row.
+    whole = torch.cat([torch.atleast_1d(part) for part in parts])
+    return np.asarray(whole.float() if whole.dtype == torch.bfloat16 else whole)

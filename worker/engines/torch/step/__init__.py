@@ -1,0 +1,1 @@
+"""One step on a batch: the forward pass, the loss, the metrics and the optimizer."""

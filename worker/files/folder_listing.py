@@ -1,0 +1,202 @@
+"""Chooses the files of a folder that a reader reads, and names those that it leaves out."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import NamedTuple
+
+from fluffle.schemas import UserError
+from fluffle.worker.data.client_data import in_order
+from fluffle.worker.data.spellings import PART
+from fluffle.worker.files.reading_summary import some
+
+#: Folders that operating systems create beside the user's own folders.
+_OF_SYSTEMS = ("__MACOSX", "@eaDir", "$RECYCLE.BIN")
+_PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
+
+
+class Patterns(NamedTuple):
+    """The argument ``files=``: patterns of the names to read, and of the names to leave out."""
+
+    included: tuple[str, ...]
+    excluded: tuple[str, ...]
+
+    @classmethod
+    def of(cls, files: str | Sequence[str] | None) -> Patterns:
+        """Returns the patterns in ``files=``. A pattern that begins with ! excludes."""
+        patterns = [files] if isinstance(files, str) else [*map(str, files or ())]
+        return cls(
+            tuple(pattern for pattern in patterns if not pattern.startswith("!")),
+            tuple(pattern[1:] for pattern in patterns if pattern.startswith("!")),
+        )
+
+    def excludes(self, file: Path) -> bool:
+        return any(matches(file, pattern) for pattern in self.excluded)
+
+    def includes(self, file: Path) -> bool:
+        return any(matches(file, pattern) for pattern in self.included)
+
+
+class Choice(NamedTuple):
+    """The files of a folder that are read, in natural order: site-2 before site-10."""
+
+    files: list[Path]
+    #: The names of the other files.
+    left_out: list[str]
+    #: Warnings about files that are left out, although the reader could read them.
+    doubts: list[str]
+
+
+def choose_files(
+    folder: Path, paths: Sequence[Path], formats: Sequence[Sequence[str]], patterns: Patterns
+) -> Choice:
+    """Chooses the files to read among the paths in a folder. Raises: UserError if there are none.
+
+    formats: groups of endings. Without patterns, only the first group that occurs is read, because
+    a workbook or an archive beside CSV files is usually a description, a summary or a backup.
+    """
+    endings = [ending for group in formats for ending in group]
+    candidates = [
+        path
+        for path in paths
+        if not (path.is_dir() or path.name.startswith("~$") or patterns.excludes(path))
+    ]
+    readable = [file for file in candidates if _ending(file) in endings]
+    chosen: set[Path] = set()
+    for pattern in patterns.included:
+        matching = [file for file in candidates if matches(file, pattern)]
+        if not matching:
+            names = some([file.name for file in candidates]) or "none"
+            raise UserError(f"{folder} has no file for files={pattern!r}. Its files: {names}")
+        known = [file for file in matching if _ending(file) in endings]
+        chosen.update(_one_for_each_name(known, endings) or matching)
+    if not patterns.included:
+        chosen.update(_one_for_each_name(_of_first_format(readable, formats), endings))
+    if not chosen:
+        plain = ", ".join(ending for ending in endings if not ending.endswith(_PACKED))
+        raise UserError(
+            f"{folder} has no file that ends with {plain}. To read other files, write for example "
+            'files="*.txt".'
+        )
+    by_stem = {stem_of(file): file for file in chosen}
+    left_out = []
+    for path in paths:
+        if path in chosen:
+            continue
+        if _ending(path) in endings and stem_of(path) in by_stem:
+            left_out.append(f"{path.name} ({by_stem[stem_of(path)].name} is read instead)")
+        else:
+            left_out.append(path.name)
+    passed = [file.name for file in readable if stem_of(file) not in by_stem]
+    doubts = [] if patterns.included else of_other_format(passed)
+    return Choice(_sorted(chosen), left_out, doubts)
+
+
+def of_other_format(names: Sequence[str]) -> list[str]:
+    """Returns the warning about files that are left out because of their format, if any."""
+    if not names:
+        return []
+    return [f'files of another format are not read: {some(names, 4)}. To read them, add files="*"']
+
+
+def _of_first_format(files: Sequence[Path], formats: Sequence[Sequence[str]]) -> list[Path]:
+    for endings in formats:
+        if of_format := [file for file in files if _ending(file) in endings]:
+            return of_format
+    return []
+
+
+def _one_for_each_name(files: Sequence[Path], endings: Sequence[str]) -> list[Path]:
+    """Of files such as north.csv and north.xlsx, returns the one whose ending comes first."""
+    best: dict[Path, Path] = {}
+    for file in sorted(files, key=lambda file: endings.index(_ending(file))):
+        best.setdefault(file.parent / stem_of(file), file)
+    return [*best.values()]
+
+
+def matches(file: Path, pattern: str) -> bool:
+    """Returns whether a file's name fits a pattern such as ``*.csv``, in any letter case."""
+    # A name such as "ward [2].csv" would not match itself as a pattern.
+    return file.name == pattern or fnmatchcase(file.name.lower(), pattern.lower())
+
+
+def packed(endings: Sequence[str]) -> tuple[str, ...]:
+    """Returns the endings of such files after packing, such as ``.csv.gz``."""
+    return tuple(ending + packing for ending in endings for packing in _PACKED)
+
+
+def stem_of(file: Path) -> str:
+    """Returns ``site-1`` for site-1.csv.gz."""
+    return Path(file.stem).stem if file.suffix.lower() in _PACKED else file.stem
+
+
+def _ending(file: Path) -> str:
+    return file.name.removeprefix(stem_of(file)).lower()
+
+
+def parts_of_data_set(paths: Sequence[Path]) -> list[Path]:
+    """Returns files or folders such as ``visits_train.csv`` and ``visits_test.csv``, which are
+    parts of one data set and not clients. Returns [] if there are none.
+    """
+    by_whole: dict[str, list[Path]] = {}
+    for path in paths:
+        whole = re.sub(r"[\W_]", "", PART.sub("", path.name.split(".")[0])).casefold()
+        by_whole.setdefault(whole, []).append(path)
+    return next(filter(_are_parts, by_whole.values()), [])
+
+
+def check_clients(paths: Sequence[Path], remedy: Callable[[Path], str]) -> None:
+    """Raises: UserError if these files or folders are parts of a data set, and not clients.
+
+    remedy: a function that gets the training part, and returns the end of the message.
+    """
+    if parts := parts_of_data_set(paths):
+        training = next(path for path in parts if "train" in path.name.lower())
+        raise UserError(
+            f"{training.parent} has {' and '.join(path.name for path in parts)}. These are parts "
+            f"of a data set, not clients. {remedy(training)}"
+        )
+
+
+def read_each_part(training: Path) -> str:
+    """Returns the remedy for a folder with training files and test files."""
+    return (
+        f'Read each part separately, beginning with files="*train*" for {training.name}. If they '
+        'are clients, write files="*".'
+    )
+
+
+def _are_parts(paths: Sequence[Path]) -> bool:
+    """Returns whether one path has training examples, and the others have other parts."""
+    names = [path.name.lower() for path in paths]
+    one_trains = sum("train" in name for name in names) == 1
+    return len(names) > 1 and one_trains and all(map(PART.search, names))
+
+
+def folders_in(folder: Path) -> list[Path]:
+    """Returns the subfolders in natural order. Raises: UserError if there are none."""
+    if folder.is_file():
+        raise UserError(f"{folder} is a file, not a folder. If it is an archive, unpack it.")
+    if not folder.is_dir():
+        raise UserError(f"there is no folder {folder}")
+    subfolders = [path for path in inside(folder) if path.is_dir()]
+    if not subfolders:
+        raise UserError(f"there are no folders in {folder}")
+    return subfolders
+
+
+def inside(folder: Path) -> list[Path]:
+    """Returns the visible files and folders in a folder, in natural order."""
+    return _sorted(filter(_is_visible, folder.iterdir())) if folder.is_dir() else []
+
+
+def _is_visible(path: Path) -> bool:
+    """Returns whether a file or folder is neither hidden nor made by the operating system."""
+    return not path.name.startswith(".") and path.name not in _OF_SYSTEMS
+
+
+def _sorted(paths: Iterable[Path]) -> list[Path]:
+    return sorted(paths, key=lambda path: [in_order(part) for part in path.parts])

@@ -1,0 +1,288 @@
+"""Reads images from a folder for each class, perhaps within a folder for each client."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.base.errors import needs
+from fluffle.schemas import UserError
+from fluffle.worker.data.client_data import ClientData, doubts_about_empty
+from fluffle.worker.data.declared_classes import check_class_order, doubts_about_numbers, numbered
+from fluffle.worker.data.spellings import ClassOrder
+from fluffle.worker.data.timestamps import as_times, doubts_about_times
+from fluffle.worker.files.folder_listing import (
+    Patterns,
+    check_clients,
+    folders_in,
+    inside,
+    of_other_format,
+)
+from fluffle.worker.files.reading_summary import line, numbers_of, passed_over, several, shortened
+from fluffle.worker.files.resumed_arguments import remembered
+from fluffle.worker.files.table_formats.sheet import check_split_arguments
+
+_SHOWN_ENDINGS = ".png, .jpg, .jpeg, .tif, .bmp, .gif, .webp"
+
+
+@remembered
+def read_images(
+    folder: str | Path,
+    *,
+    size: tuple[int, int],
+    color_mode: Literal["rgb", "grayscale"] = "rgb",
+    by_client: bool = False,
+    group: str | None = None,
+    shared_groups: bool | None = None,
+    time: str | None = None,
+    time_format: str | None = None,
+    classes: Sequence[str] | None = None,
+    class_order: ClassOrder = "value",
+    files: str | Sequence[str] | None = None,
+    background: str | None = "auto",
+    rotate: bool = True,
+    max_value: float | None = None,
+) -> ClientData:
+    """Read pictures from a folder that has a subfolder for each class.
+
+    Of a file with several pages, only the first is read. ``ClientData.understood`` lists what was
+    left out.
+
+    Args:
+        folder: The folder, with paths of the form ``folder/CLASS/IMAGE``.
+        size: The (height, width) to which every picture is scaled.
+        color_mode: "rgb" or "grayscale".
+        by_client: Whether each client has a subfolder, as in ``folder/CLIENT/CLASS/IMAGE``.
+        group: A regular expression that finds the patient, device or author in a picture's path
+            below ``folder``, such as "patient[0-9]+". If it has parentheses, the text in the first
+            pair is used. ``ClientData.split`` keeps the pictures of a group together.
+        time: A regular expression that finds a picture's time in the same way. ``ClientData.split``
+            then holds out the latest pictures.
+        shared_groups, time_format: As for ``read_csv``.
+        classes: The classes in the order of their numbers. Default: the sorted names of the
+            folders. Sites that read their own folders must give ``classes``.
+        class_order: How classes that are numbers are sorted. "value" gives 1, 2, 10, and "text"
+            gives 1, 10, 2.
+        files: Patterns for the pictures to read, such as "*.tif". The pattern "!*_mask.png" leaves
+            some out. Default: the PNG, JPEG, BMP, GIF and WebP files, or all pictures in a folder
+            that has none of these.
+        background: The colour behind transparent parts, such as "black". None keeps the colours
+            that the file stores there. Default: white, or black for a picture that would then be
+            all white.
+        rotate: Whether to rotate pictures by their EXIF data, as a viewer does.
+        max_value: The value of white in pictures with more than 8 bits, such as 4095. Default:
+            65535.
+
+    Returns:
+        The examples as ``ClientData``. ``x`` has uint8 values and the shape (pictures, height,
+        width, 3), with 1 instead of 3 for grayscale. ``y`` has the classes' numbers as int32.
+
+    Raises:
+        UserError: If Pillow is not installed, the folder has no pictures, or one cannot be read.
+    """
+    if color_mode not in ("rgb", "grayscale"):
+        raise UserError(f"color_mode={color_mode!r} must be 'rgb' or 'grayscale'")
+    check_size(size)
+    check_split_arguments(group, shared_groups, time, time_format)
+    check_class_order(class_order)
+    with needs("data", "reading images needs Pillow"):
+        from fluffle.worker.files.image_decoding import Pixels
+    height, width = map(int, size)
+    pixels = Pixels((height, width), color_mode, background, rotate, max_value)
+    top = Path(folder)
+    contents = _Contents(top, by_client, Patterns.of(files))
+    if not contents.patterns.included and (by_client or classes is None):
+        check_clients([path for path in inside(top) if path.is_dir()], _read_each_part)
+    contents.search()
+    pictures = contents.pictures
+    paths = [picture.file.relative_to(top).as_posix() for picture in pictures if group or time]
+    groups = _found_in(paths, group, "group") if group else None
+    times = None
+    doubts: list[str] = []
+    if time:
+        texts = _found_in(paths, time, "time")
+        times = as_times(texts, str(top), time_format)
+        doubts += () if time_format else doubts_about_times(texts, times, "time=")
+    x = pixels.room_for(len(pictures), top)
+    for index, picture in enumerate(pictures):
+        x[index] = pixels.of(picture.file)
+    pixels.check_depth()
+    # Compare only the names, since a client may lack a class.
+    labels = np.array([picture.label for picture in pictures])
+    y, known = numbered(labels, classes, str(folder), contents.classes, order=class_order)
+    kind = "grey" if color_mode == "grayscale" else "in colour"
+    facts = [
+        f"{several(len(x), 'picture')} of {height} × {width}, {kind}",
+        numbers_of(known, "folder"),
+    ]
+    owners = None
+    number_of: dict[str, int] = {}
+    doubts += [*of_other_format(contents.of_other_format), *pixels.doubts()]
+    if by_client:
+        numbers = [number_of.setdefault(picture.client, len(number_of)) for picture in pictures]
+        owners = np.array(numbers, np.int32)
+        facts.append(f"{several(len(number_of), 'client')} by folder")
+        doubts += doubts_about_empty([c.name for c in folders_in(top) if c.name not in number_of])
+    if classes is None:
+        doubts += _doubts_about_names(contents.classes)
+        doubts += doubts_about_numbers(
+            contents.classes, known, class_order, "classes=train.classes"
+        )
+    shown = shortened(doubts)
+    pages = [f"further pages of {file.name}" for file in pixels.with_pages]
+    left_out = passed_over([*map(contents.name_of, contents.left_out), *pages])
+    understood = line(top.resolve().name, [*facts, *shown], left_out)
+    return ClientData(
+        x,
+        y,
+        owners,
+        tuple(number_of),
+        known,
+        understood,
+        doubts=shown,
+        groups=groups,
+        times=times,
+        shared_groups=shared_groups,
+    )
+
+
+def _found_in(paths: Sequence[str], pattern: str, argument: str) -> NDArray[np.str_]:
+    """Returns what the pattern finds in each path."""
+    try:
+        expression = re.compile(pattern)
+    except (re.error, TypeError) as error:
+        raise UserError(f"{argument}={pattern!r} is no regular expression: {error}") from None
+    values = []
+    for path in paths:
+        match = expression.search(path)
+        if not (value := match and match[min(1, expression.groups)]):
+            raise UserError(
+                f"{argument}={pattern!r} finds nothing in {path}. Correct it, or leave the picture "
+                "out with files=."
+            )
+        values.append(value)
+    return np.array(values)
+
+
+class _Picture(NamedTuple):
+    file: Path
+    client: str
+    label: str
+
+
+@dataclass
+class _Contents:
+    """The pictures in the folders of clients and classes, and the files that are left out."""
+
+    top: Path
+    by_client: bool
+    patterns: Patterns
+    pictures: list[_Picture] = field(default_factory=list)
+    #: The first folder of each class. The folder may be empty.
+    classes: dict[str, Path] = field(default_factory=dict)
+    left_out: list[Path] = field(default_factory=list)
+    #: The names of the pictures that are left out only because of their format.
+    of_other_format: list[str] = field(default_factory=list)
+
+    def search(self) -> None:
+        """Find the pictures. Raises: UserError if they are not in folders of classes."""
+        if self.by_client:
+            self.left_out += [path for path in inside(self.top) if not path.is_dir()]
+            for client in folders_in(self.top):
+                if inside(client):
+                    self._add_client(client)
+        else:
+            self._add_client(self.top)
+        if self.pictures:
+            return
+        if any(self.patterns):
+            raise UserError(f"no picture in {self.top} fits the patterns in files=")
+        empty = next(iter(self.classes.values()), self.top)
+        raise UserError(f"{empty} has no file that ends with {_SHOWN_ENDINGS}")
+
+    def name_of(self, path: Path) -> str:
+        name = path.relative_to(self.top).as_posix()
+        return f"{name}/" if path.is_dir() else name
+
+    def _add_client(self, client: Path) -> None:
+        from fluffle.worker.files.image_decoding import is_picture
+
+        files = [path for path in inside(client) if not path.is_dir()]
+        if len(files) == len(inside(client)) and any(map(is_picture, files)):
+            remedy = (
+                f"Create a folder for each class, {client}/CLASS, and move the images of the "
+                "class into its folder"
+            )
+            if self.by_client:
+                remedy += f", or omit by_client=True if {client.name} is a class"
+            raise UserError(f"{client} contains images, but no folders. {remedy}")
+        for folder in folders_in(client):
+            self.classes.setdefault(folder.name, folder)
+            chosen = self._choose(folder)
+            for path in inside(folder):
+                if path in chosen:
+                    self.pictures.append(_Picture(path, client.name, folder.name))
+                else:
+                    self.left_out.append(path)
+        self.left_out += files
+
+    def _choose(self, folder: Path) -> set[Path]:
+        """Returns the pictures to read in the folder of a class."""
+        from fluffle.worker.files.image_decoding import is_picture, is_special
+
+        paths = inside(folder)
+        pictures = [path for path in paths if not path.is_dir() and is_picture(path)]
+        if paths and not pictures:
+            remedy = "Remove the folder."
+            if any(path.is_dir() for path in paths) and not self.by_client:
+                remedy = (
+                    f"If the path of an image is {self.top}/CLIENT/CLASS/IMAGE, write "
+                    "by_client=True."
+                )
+            raise UserError(f"{folder} has no file that ends with {_SHOWN_ENDINGS}. {remedy}")
+        pictures = [file for file in pictures if not self.patterns.excludes(file)]
+        if self.patterns.included:
+            return set(filter(self.patterns.includes, pictures))
+        # Beside photos, files of other formats are usually masks, raw files or drawings.
+        special = [*filter(is_special, pictures)]
+        if len(special) == len(pictures):
+            return set(pictures)
+        self.of_other_format += map(self.name_of, special)
+        return set(pictures).difference(special)
+
+
+def _read_each_part(training: Path) -> str:
+    return (
+        f"Read each part separately, beginning with {training}. If they are clients or classes, "
+        'write files="*".'
+    )
+
+
+def _doubts_about_names(classes: Mapping[str, Path]) -> Iterator[str]:
+    """Yields a warning if two clients spell the name of a class differently."""
+    spellings: dict[str, list[Path]] = {}
+    for name, folder in classes.items():
+        spellings.setdefault(name.strip().casefold(), []).append(folder)
+    for first, *others in spellings.values():
+        if others and others[0].parent != first.parent:  # two names in one folder are intended
+            yield (
+                f"{first.parent.name}/{first.name} and {others[0].parent.name}/{others[0].name} "
+                "are read as two classes. If they are one, give the folders the same name. To "
+                "confirm, list both in classes=[…]"
+            )
+
+
+def check_size(size: Any) -> None:
+    """Check that the size is a height and a width."""
+    with suppress(TypeError, ValueError):
+        height, width = size
+        if height == int(height) > 0 and width == int(width) > 0:
+            return
+    raise UserError(f"size={size!r} must be the height and the width, such as size=(64, 64)")

@@ -1,0 +1,109 @@
+"""Compares the files of one column with what the study declares, and sums them up."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import product
+
+import numpy as np
+
+from fluffle.schemas.tables.columns import DeclaredColumn
+from fluffle.worker.files.reading_summary import several, some
+from fluffle.worker.files.scans.scan_statistics import MISSING, Fault, ScanFacts, sizes_text
+from fluffle.worker.files.study_columns.column_matching import MAX_LEFT_OUT, ColumnFit
+
+#: Headers round their numbers: grids may be this share of a voxel apart, and spacings this share.
+_SAME_PLACE = 0.1
+_SAME_SPACING = 1e-4
+#: How many files a summary names for each fault.
+_NAMED = 3
+
+
+def fault_of(column: DeclaredColumn, own: ScanFacts, grid: ScanFacts | None) -> Fault | None:
+    """grid: the file whose grid this one must have."""
+    if grid and (difference := _other_grid(own, grid)):
+        return Fault("not on the grid of the image", difference)
+    channels = column.channels or 1
+    if own.channels != channels:
+        return Fault(f"with other channels than the study's {channels}", f"has {own.channels}")
+    if column.labels and (others := sorted({*own.counts} - {*column.labels.values()})):
+        declared = some([*map(str, column.labels.values())])
+        found = some([f"{value:.8g}" for value in others], 4)
+        return Fault(f"with other labels than {declared}", f"has {found}")
+    if column.spacing:
+        low, high = column.spacing
+        limits = low * (1 - _SAME_SPACING), high * (1 + _SAME_SPACING)
+        if not all(limits[0] <= one <= limits[1] for one in own.spacing):
+            kind = f"with a spacing outside {low:g} to {high:g} mm"
+            return Fault(kind, f"has {sizes_text(own.spacing)}")
+    return None
+
+
+def _other_grid(own: ScanFacts, other: ScanFacts) -> str:
+    if own.shape != other.shape:
+        return f"has {sizes_text(own.shape)}, not {sizes_text(other.shape)}"
+    if own.affine is None or other.affine is None:
+        return ""
+    if own.orientation != other.orientation:
+        return f"has the axes {own.orientation}, not {other.orientation}"
+    corners = np.array([*product(*((0, size) for size in own.shape), [1])])
+    apart = np.linalg.norm(corners @ (own.affine - other.affine).T, axis=1).max()
+    return "" if apart <= _SAME_PLACE * min(other.spacing) else f"is up to {apart:.3g} mm away"
+
+
+def files_fit(
+    column: DeclaredColumn, names: Sequence[str], found: Sequence[ScanFacts | Fault]
+) -> ColumnFit:
+    """Returns how a column fits. Any number of files may be missing, but few may be wrong."""
+    usable = {row: one for row, one in enumerate(found) if isinstance(one, ScanFacts)}
+    faults = defaultdict(list)
+    for name, one in zip(names, found, strict=True):
+        if isinstance(one, Fault):
+            faults[one.kind].append(f"{name} ({one.detail})" if one.detail else name)
+    parts = [f"{len(own):,} {kind}: {some(own, _NAMED)}" for kind, own in faults.items()]
+    text = "; ".join([", ".join(_summary(column, [*usable.values()])), *parts])
+    listed = [f"{name}: {kind}" for kind, own in faults.items() for name in own]
+    present = len(found) - len(faults[MISSING.kind])
+    if not present:
+        return ColumnFit(column, f"{text}. Paths begin in the data's folder.", faults=listed)
+    if present - len(usable) > MAX_LEFT_OUT * present:
+        remedy = f"At most {MAX_LEFT_OUT:.0%} of the files may be wrong. Correct or remove them."
+        return ColumnFit(column, f"{text}. {remedy}", faults=listed)
+    figures = defaultdict(lambda: np.full(len(found), np.nan, np.float32))  # type: ignore[var-annotated]
+    for row, facts in usable.items():
+        for name, value in _figures(column, facts):
+            figures[f"{column.name}: {name}"][row] = value
+    left_out = np.delete(np.arange(len(found)), [*usable])
+    return ColumnFit(column, text, np.array(names, object), left_out, listed, dict(figures))
+
+
+def _figures(column: DeclaredColumn, facts: ScanFacts) -> Iterator[tuple[str, float]]:
+    if column.labels:
+        voxels = sum(facts.counts.values())
+        for name, value in column.labels.items():
+            yield f"% {name}", 100 * facts.counts.get(value, 0) / voxels
+        return
+    for what, values in (("size", facts.shape), ("spacing", facts.spacing)):
+        yield from zip((f"{what} {axis}" for axis in "xyz"), facts.upright(values), strict=False)
+
+
+def _summary(column: DeclaredColumn, usable: Sequence[ScanFacts]) -> Iterator[str]:
+    yield several(len(usable), f"usable {column.file}")
+    if not usable:
+        return
+    if labels := column.labels:
+        counts = {name: sum(labels[name] in one.counts for one in usable) for name in labels}
+        yield some([f"{name} in {count:,}" for name, count in counts.items()], 12)
+        return
+    yield f"size {_span([one.upright(one.shape) for one in usable])}"
+    if column.file == "volume":
+        yield f"spacing {_span([one.upright(one.spacing) for one in usable])} mm"
+        yield f"axes {' and '.join(Counter(one.orientation for one in usable))}"
+    if count := sum(not one.is_finite for one in usable):
+        yield f"{count:,} with NaN or infinite values, which the study's code must replace"
+
+
+def _span(sizes: Sequence[Sequence[float]]) -> str:
+    ends = np.min(sizes, axis=0).tolist(), np.max(sizes, axis=0).tolist()
+    return " to ".join(dict.fromkeys(map(sizes_text, ends)))

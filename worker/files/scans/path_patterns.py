@@ -1,0 +1,126 @@
+"""Finds the files of patterns such as ``imagesTr/{patient}_0000.nii.gz``, and joins them."""
+
+from __future__ import annotations
+
+import glob
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path, PurePath
+from typing import NamedTuple
+
+from fluffle.schemas import UserError
+from fluffle.worker.data.spellings import alike
+from fluffle.worker.files.scans.scan_statistics import CONVERT, is_dicom
+
+MAX_ROWS = 1_000_000
+#: Matching a name takes a time that grows with this power of its length.
+_MAX_GAPS_IN_NAME = 4
+_GAP = re.compile(r"(\{[^{}/]+\}|\*)")
+
+
+class Row(NamedTuple):
+    """One example, as far as it is known."""
+
+    #: The text of each placeholder.
+    keys: Mapping[str, str]
+    #: By column, relative to the data.
+    files: Mapping[str, str]
+    #: Its place among the rows of the site's table.
+    in_table: int | None = None
+
+
+class Layout:
+    """The pattern of one column. A placeholder or a ``*`` stands for a part of one name."""
+
+    def __init__(self, column: str, pattern: str) -> None:
+        """Raises: UserError if the pattern leaves the data, or is malformed."""
+        self.column = column
+        self.pattern = pattern
+        path = PurePath(pattern)
+        if path.is_absolute() or ".." in path.parts:
+            raise self._mistake("must stay inside the data. Write it relative to their folder")
+        if "**" in pattern or re.search(r"[{}\0]", _GAP.sub("", pattern)):
+            raise self._mistake("may have only {name} and *, which stand for a part of one name")
+        if any(len(_GAP.findall(part)) > _MAX_GAPS_IN_NAME for part in path.parts):
+            raise self._mistake(f"may have {_MAX_GAPS_IN_NAME} placeholders between two slashes")
+        self._pieces = _GAP.split(path.as_posix())
+        self.names = [*dict.fromkeys(gap[1:-1] for gap in self._pieces[1::2] if gap != "*")]
+        if not self.names:
+            raise self._mistake("needs a placeholder, such as {patient}")
+
+    def rows(self, folder: Path) -> list[Row]:
+        """Returns a row for each file. Raises: UserError if two have the same placeholders."""
+        longest, shortest = (re.compile("".join(self._expressions(one))) for one in ("", "?"))
+        pieces = ("*" if at % 2 else glob.escape(one) for at, one in enumerate(self._pieces))
+        found: dict[tuple[str, ...], Row] = {}
+        # glob leaves out hidden files, such as the copies ._NAME in archives from a Mac.
+        for file in glob.iglob("".join(pieces), root_dir=folder):
+            if not (match := longest.fullmatch(file)):
+                continue
+            if (second := shortest.fullmatch(file)) and second.groups() != match.groups():
+                raise self._mistake(
+                    f"divides {file} in two ways, {match.groups()} and {second.groups()}. Spell "
+                    "out more parts of the name, or list the files in a table"
+                )
+            row = Row(dict(zip(self.names, match.groups(), strict=True)), {self.column: file})
+            if (other := found.setdefault(_key(row, self.names), row)) is not row:
+                raise self._mistake(
+                    f"finds both {other.files[self.column]} and {file} for one example. Make it "
+                    "narrower, or add a placeholder such as {visit}"
+                    + (f". {CONVERT}" if is_dicom(file) else "")
+                )
+            _check_count(len(found))
+        return [found[key] for key in sorted(found)]
+
+    def expected(self, row: Row) -> str:
+        """Returns where this row's file would be."""
+        return _GAP.sub(lambda gap: row.keys.get(gap[0][1:-1], gap[0]), self.pattern)
+
+    def _expressions(self, lazy: str) -> Iterator[str]:
+        for at, piece in enumerate(self._pieces):
+            if not at % 2:
+                yield re.escape(piece)
+            elif piece == "*":
+                yield f"[^/]*{lazy}"
+            else:
+                group = f"n{self.names.index(piece[1:-1])}"
+                yield f"(?P={group})" if piece in self._pieces[:at] else f"(?P<{group}>[^/]+{lazy})"
+
+    def _mistake(self, text: str) -> UserError:
+        return UserError(f"The mapping's path of {self.column}, {self.pattern}, {text}.")
+
+
+def joined(left: Sequence[Row], right: Sequence[Row], by: Sequence[str]) -> list[Row]:
+    """Joins the rows that agree in these placeholders, and keeps those without a partner.
+
+    Raises: UserError if both sides have several, so that the pairs are not known.
+    """
+    partners = defaultdict(list)
+    for row in right:
+        partners[_key(row, by)].append(row)
+    taken = Counter(_key(row, by) for row in left)
+    rows = []
+    for row in left:
+        others = partners.get(_key(row, by)) or [row]
+        if others[1:] and taken[_key(row, by)] > 1:
+            first, second = (file for one in others[:2] for file in one.files.values())
+            raise UserError(
+                f"{first} and {second} each fit several examples. Use the same placeholders in all "
+                'paths, and map them to the table\'s columns, as in visit = { name = "Termin" }.'
+            )
+        for other in others:
+            rows.append(Row({**row.keys, **other.keys}, {**row.files, **other.files}, row.in_table))
+    rows += [row for row in right if _key(row, by) not in taken]
+    _check_count(len(rows))
+    return rows
+
+
+def _key(row: Row, names: Sequence[str]) -> tuple[str, ...]:
+    """A spreadsheet turns the patient 007 into 7."""
+    return tuple(alike(row.keys.get(name, "")) for name in names)
+
+
+def _check_count(count: int) -> None:
+    if count > MAX_ROWS:
+        raise UserError(f"The mapping's paths give more than {MAX_ROWS:,} examples.")

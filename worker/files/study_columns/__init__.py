@@ -1,0 +1,1 @@
+"""Reads a site's table as the columns that a study declares."""

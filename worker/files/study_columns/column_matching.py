@@ -1,0 +1,305 @@
+"""Reads a site's table as the columns that a study declares, and says how each of them fits.
+
+No code of the study runs here, so a person can see the result before an approval.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.base.errors import printable
+from fluffle.schemas import UserError
+from fluffle.schemas.metadata.column_mapping import ColumnMapping, TableMapping
+from fluffle.schemas.metadata.table_encoding import ColumnEncoding, Encoding
+from fluffle.schemas.tables.columns import Columns, DeclaredColumn
+from fluffle.worker.data.raw_table import RawTable, Rule
+from fluffle.worker.data.spellings import alike, places_among
+from fluffle.worker.files.reading_summary import several, some
+from fluffle.worker.files.table_formats.dispatch import Format, opened, sheet_in
+from fluffle.worker.files.table_formats.parquet import is_parquet, read_sheet
+from fluffle.worker.files.table_formats.sheet import only_features, same_name
+from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_parsing.file_table import FileTable
+from fluffle.worker.files.table_parsing.name_warnings import doubts_about_gaps
+
+#: A column may cost this share of the rows. More implausible values are no typing errors.
+MAX_LEFT_OUT = 0.05
+#: Where a reader's message begins to name arguments of read_csv that a mapping does not have.
+_READERS_REMEDY = re.compile(r"\. [^.]*\b(features|categories|drop_rows_with|fill|group)=.*")
+
+
+@dataclass(frozen=True)
+class ColumnFit:
+    """One of the study's columns in a site's table."""
+
+    column: DeclaredColumn
+    #: For the site's people: what the column has, or why it does not fit.
+    text: str
+    #: Numbers, places of categories (NaN: empty), or names of groups. None: it does not fit.
+    values: NDArray[Any] | None = None
+    #: The rows that this column keeps out of the study.
+    left_out: NDArray[np.intp] = field(default_factory=lambda: np.zeros(0, np.intp))
+    #: For files: a line for each that cannot be used, and ``FileCells.figures``.
+    faults: Sequence[str] = ()
+    figures: Mapping[str, NDArray[np.float32]] = field(default_factory=dict)
+
+    @property
+    def fits(self) -> bool:
+        """Whether the study can use the column."""
+        return self.values is not None
+
+
+@dataclass(frozen=True)
+class Fit:
+    """A site's table, as a study sees it."""
+
+    file: Path
+    columns: list[ColumnFit]
+    rows: int
+    notes: list[str]
+
+    @property
+    def misfits(self) -> list[str]:
+        """The study's names of the columns that do not fit."""
+        return [one.column.name for one in self.columns if not one.fits]
+
+    @property
+    def kept(self) -> NDArray[np.intp]:
+        """The rows that the study uses."""
+        left_out = np.concatenate([one.left_out for one in self.columns])
+        return np.delete(np.arange(self.rows), left_out)
+
+    @property
+    def verdict(self) -> str:
+        """The result in one sentence."""
+        if self.misfits:
+            return f"{self.file} does not fit the study in {some(self.misfits)}."
+        return f"{self.file} fits: the study uses {len(self.kept):,} of {self.rows:,} rows."
+
+    def check(self) -> None:
+        """Raises: UserError that explains the first column that does not fit."""
+        for one in self.columns:
+            if not one.fits:
+                raise UserError(printable(f"{self.verdict} {one.column.name}: {one.text}", 1500))
+
+
+def fit_of(file: Path, columns: Columns, mapping: TableMapping | None) -> Fit:
+    """Reads a table. Raises: UserError if the file is none."""
+    mapping = mapping or TableMapping()
+    names = [column.name for column in columns]
+    table = table_in(file, mapping.own_names(names), mapping)
+    fits = fits_in(table, columns, mapping)
+    notes = [*notes_of(table), *undeclared(mapping, names)]
+    if mapping.table is not None:
+        notes.append("the mapping's table is not used, because this study has no files")
+    return Fit(file, fits, len(table.rows), notes)
+
+
+def fits_in(
+    table: FileTable, columns: Sequence[DeclaredColumn], mapping: TableMapping
+) -> list[ColumnFit]:
+    """Returns how these columns of numbers, words or groups fit."""
+    entries = {column.name: mapping.of(column.name) for column in columns}
+    rules = {one.name: _rule(one, entries[one.name]) for one in columns}
+    expected = [rule for name, rule in rules.items() if not entries[name].absent]
+    table.use([rule for rule in expected if has_column(table, rule.column.name)])
+    fits = []
+    for column in columns:
+        try:
+            fits.append(_column_fit(table, column, entries[column.name], rules[column.name]))
+        except UserError as error:
+            fits.append(ColumnFit(column, _for_mapping(error)))
+    return fits
+
+
+def notes_of(table: FileTable) -> list[str]:
+    """Returns the doubts about the cells that were read, and the rows that are no examples."""
+    notes = [_READERS_REMEDY.sub("", doubt) for doubt in table.doubts]
+    notes = [one.replace("empty these cells", "add it to the mapping's missing") for one in notes]
+    notes += [f"left out: {kind} ({count:,}×)" for kind, count in table.left_out.items()]
+    return notes
+
+
+def undeclared(mapping: TableMapping, names: Sequence[str]) -> Iterator[str]:
+    """Yields a note if the mapping has other columns than these."""
+    if others := [name for name in mapping.columns if name not in names]:
+        yield f"the mapping also has {some(others)}, which this study does not declare"
+
+
+def mapped_inputs(table: FileTable, like: Encoding, mapping: TableMapping) -> RawTable:
+    """Returns all of a site's new rows in the study's codes and units."""
+    if not all(one.range or one.categories for one in like.columns):
+        raise UserError("mapping= needs the model of a study with task.columns.")
+    columns = [
+        DeclaredColumn.model_construct(
+            name=one.name, range=one.range, categories=one.categories, may_be_empty=one.mark_missing
+        )
+        for one in like.columns
+    ]
+    entries = [(column, mapping.of(column.name)) for column in columns]
+    table.use([_rule(column, entry) for column, entry in entries if not entry.absent])
+    values = []
+    for column, entry in entries:
+        try:
+            _check_entry(column, entry)
+            values.append(_values(table, column, entry))
+        except UserError as error:
+            raise UserError(f"{column.name}: {_for_mapping(error)}") from None
+        if not column.may_be_empty and (empty := int(np.isnan(values[-1]).sum())):
+            raise UserError(
+                f"{column.name} is empty in {several(empty, 'row')} of {table.source}, but the "
+                "model needs it. Fill these cells, or remove the rows."
+            )
+    words = tuple(column.categories or () for column in columns)
+    return RawTable(np.column_stack(values), words, tuple(map(Rule, like.columns)))
+
+
+def is_outside(values: NDArray[np.float32], low: float, high: float) -> NDArray[np.bool_]:
+    """Returns which values are not within a range."""
+    rounding = 1e-6 * max(abs(low), abs(high))  # of a converted value at the end of the range
+    return (values < low - rounding) | (values > high + rounding)
+
+
+def _for_mapping(error: UserError) -> str:
+    remedy = ". If the cell stands for no value, add it to missing = […] in the mapping."
+    return _READERS_REMEDY.sub(remedy, str(error))
+
+
+def table_in(file: Path, names: list[str], mapping: TableMapping) -> FileTable:
+    """Opens the table with these columns. Raises: UserError if the file is none."""
+    if file.exists() and not file.is_file():
+        raise UserError(f"{file} is no file. The study needs one table: name its file as the data.")
+    form = Format(mapping.delimiter, mapping.encoding, mapping.sheet, None)
+    if not is_parquet(file):
+        sheet = opened(file, partial(sheet_in, wanted=names, form=form, is_alone=True))
+    elif any(form):
+        raise UserError(f"The mapping's delimiter, encoding and sheet do not apply to {file}.")
+    else:
+        sheet = opened(file, read_sheet)
+    return FileTable(file.name, sheet, only_features((), mapping.decimal))
+
+
+def has_column(table: FileTable, name: str) -> bool:
+    """Returns whether the table has a column of this name, in any spelling."""
+    return same_name(name) in map(same_name, table.sheet.names)
+
+
+def _rule(column: DeclaredColumn, entry: ColumnMapping) -> Rule:
+    """Returns a rule that takes empty cells, so that they can be counted."""
+    words = None if column.range else (*entry.codes, *(column.categories or ()))
+    name = entry.name or column.name
+    return Rule(ColumnEncoding(name=name, categories=words, missing=entry.missing), ("fill",))
+
+
+def _column_fit(
+    table: FileTable, column: DeclaredColumn, entry: ColumnMapping, rule: Rule
+) -> ColumnFit:
+    """Raises: UserError if the column does not fit."""
+    _check_entry(column, entry)
+    if entry.absent:
+        return ColumnFit(column, "absent: all cells count as empty", _values(table, column, entry))
+    name = rule.column.name
+    if not has_column(table, name):
+        raise UserError(
+            f'the table has no column {name!r}. Write its name into the mapping, as name = "…". '
+            f"The table has {some(table.sheet.names, 20)}."
+        )
+    if column.role == "group":
+        groups = Column.named(table, name).identifiers("group")
+        table.doubts += doubts_about_gaps(name, groups, "group", None)
+        return ColumnFit(column, f"{name}: {len(np.unique(groups)):,} different", groups)
+    values = _values(table, column, entry)
+    text = f"{name}: {_summary(column, values)}"
+    left_out = _left_out(column, values, text)
+    if len(left_out):
+        text += f"; left out as empty or implausible: {several(len(left_out), 'row')}"
+    return ColumnFit(column, text, values, left_out)
+
+
+def _values(table: FileTable, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[np.float32]:
+    values = np.full(len(table.rows), np.nan, np.float32)
+    if not entry.absent:
+        whole = Column.named(table, entry.name or column.name)
+        has_value, cells = whole.present(_rule(column, entry))
+        if has_value.any():
+            values[has_value] = (_numbers if column.range else _places)(cells, column, entry)
+    return values
+
+
+def _check_entry(column: DeclaredColumn, entry: ColumnMapping) -> None:
+    if entry.absent and not column.may_be_empty:
+        raise UserError("the mapping says absent, but the study needs this column's values.")
+    if entry.path is not None:
+        raise UserError("the mapping has a path, but the study has no files in this column.")
+    if entry.converts and not column.range:
+        raise UserError("the mapping converts numbers, but the study has none in this column.")
+    if entry.missing and column.role == "group":
+        raise UserError("the mapping has missing, but each row needs a group.")
+    categories = column.categories or ()
+    if wrong := [word for word in entry.codes.values() if word not in categories]:
+        raise UserError(
+            f"the mapping's codes lead to {wrong[0]!r}, but the study has "
+            f"{some(categories) or 'no categories here'}. Write the site's code first."
+        )
+
+
+def _numbers(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
+    numbers, unit = cells.numbers()
+    if unit and column.unit and alike(unit) != alike(column.unit) and not entry.converts:
+        raise UserError(
+            f"the cells have the unit {unit}, but the study has {column.unit}. Write divide_by or "
+            "multiply_by into the mapping."
+        )
+    return (numbers.astype(np.float64) - entry.subtract) * entry.multiply_by / entry.divide_by
+
+
+def _places(cells: Column, column: DeclaredColumn, entry: ColumnMapping) -> NDArray[Any]:
+    """With codes, only these count: the site's 1 need not be the study's 1."""
+    categories = column.categories or ()
+    codes = entry.codes or {category: category for category in categories}
+    words, rows = cells.words()
+    found = places_among(words, [*codes])
+    if unknown := [repr(word) for word, at in zip(words, found, strict=True) if at is None]:
+        raise UserError(
+            f"the table has {some(unknown, 5)}, but only {some([*codes])} are known. Add each to "
+            "codes = {…} in the mapping, or to missing = […] if it stands for no value."
+        )
+    places = np.array([categories.index(category) for category in codes.values()])
+    return np.asarray(places[np.array(found)][rows])
+
+
+def _summary(column: DeclaredColumn, values: NDArray[np.float32]) -> str:
+    present = values[~np.isnan(values)]
+    categories = enumerate(column.categories or ())
+    parts = [f"{one} ({(present == at).sum():,}×)" for at, one in categories]
+    if column.range and len(present):
+        parts = [f"{present.min():g} to {present.max():g}", f"median {np.median(present):g}"]
+    if empty := len(values) - len(present):
+        parts.append(f"{empty:,} empty")
+    return some(parts, 12)
+
+
+def _left_out(column: DeclaredColumn, values: NDArray[np.float32], text: str) -> NDArray[np.intp]:
+    """Returns the rows without a usable value. Raises: UserError if there are too many."""
+    is_empty = np.isnan(values)
+    low, high = column.range or (0, len(column.categories or ()))
+    outside = is_outside(values, low, high)
+    if outside.sum() > MAX_LEFT_OUT * (~is_empty).sum():
+        raise UserError(
+            f"{text}. {outside.sum():,} values are not within {low:g} to {high:g}. If the unit "
+            f"is not {column.unit or 'the same'}, write divide_by or multiply_by into the mapping. "
+            "If a number stands for no value, add it to missing = […]."
+        )
+    if column.may_be_empty:
+        return np.flatnonzero(outside)
+    if is_empty.mean() > MAX_LEFT_OUT:
+        raise UserError(f"{text}. The study needs a value in {1 - MAX_LEFT_OUT:.0%} of the rows.")
+    return np.flatnonzero(outside | is_empty)

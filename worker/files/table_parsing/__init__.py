@@ -1,0 +1,1 @@
+"""Turns the cells of sheets into examples."""

@@ -1,0 +1,91 @@
+"""Functions on whole pyarrow columns, which the readers of tables use."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute
+
+from fluffle.worker.type_aliases import ArrowColumn
+
+
+def is_text(column: ArrowColumn) -> bool:
+    """Returns whether a column contains text."""
+    return bool(pa.types.is_string(column.type) or pa.types.is_large_string(column.type))
+
+
+def is_numeric(column: ArrowColumn) -> bool:
+    """Returns whether a column's type is a number or a boolean."""
+    kinds = (pa.types.is_integer, pa.types.is_floating, pa.types.is_boolean, pa.types.is_decimal)
+    return any(is_kind(column.type) for is_kind in kinds)
+
+
+def matching(column: ArrowColumn, pattern: str) -> NDArray[np.bool_]:
+    """Returns, for each cell of a text column, whether it matches this regular expression."""
+    return np.asarray(compute.match_substring_regex(column.fill_null(""), pattern))
+
+
+def has_codes(column: ArrowColumn) -> bool:
+    """Returns whether any cell is a whole number that begins with a zero."""
+    with_zero = column.filter(compute.match_substring(column, "0"))
+    return bool(matching(with_zero, r"^\s*0[0-9]+\s*$").any())
+
+
+def single(array: NDArray[Any]) -> NDArray[np.float32]:
+    """Converts to float32. Numbers that are too large become infinite, and are refused later."""
+    with np.errstate(over="ignore"):
+        return array.astype(np.float32)
+
+
+def cells_of(column: ArrowColumn, rows: NDArray[np.int64]) -> ArrowColumn:
+    """Returns the cells in these rows. If all rows are used, the column is not copied."""
+    return column if len(rows) == len(column) else column.take(rows)
+
+
+def bare(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
+    """Returns, for each cell of a column, whether the cell has exactly this text. In a column of
+    numbers, an empty cell has the text "".
+    """
+    if not is_text(column):
+        return np.asarray(column.is_null(nan_is_null=not text)) & (text == "")
+    column = column.fill_null("")
+    if text:
+        has_text = np.array(compute.match_substring(column, text))
+        trimmed = compute.utf8_trim_whitespace(column.filter(pa.array(has_text)))
+        has_text[has_text] = np.asarray(compute.equal(trimmed, text))
+        return has_text
+    return np.asarray(compute.or_(compute.equal(column, ""), compute.utf8_is_space(column)))
+
+
+def equal_to(column: ArrowColumn, text: str) -> NDArray[np.bool_]:
+    """Returns, for each cell, whether it has this text or the number that the text spells."""
+    if text and is_numeric(column):
+        with suppress(ValueError):
+            numbers = column.cast(pa.float64(), safe=False).to_numpy()
+            return np.asarray(np.isclose(numbers, float(text), rtol=1e-7, atol=0, equal_nan=True))
+    return bare(column, text)
+
+
+def texts(column: ArrowColumn) -> list[str]:
+    """Returns the cells of any column as text. An empty cell is ""."""
+    try:
+        return ["" if cell is None else str(cell) for cell in column.to_pylist()]
+    except (ValueError, OverflowError, LookupError):
+        # Python's times have no nanoseconds and no year above 9999, and need a known time zone.
+        if column.type.num_fields:
+            return [f"<{column.type}>"] * len(column)
+        if pa.types.is_time(column.type):
+            return texts(column.cast(pa.string()))
+        return [str(cell) for cell in column.to_numpy(zero_copy_only=False)]
+
+
+def coded(column: ArrowColumn) -> tuple[list[str], NDArray[Any]]:
+    """Returns the distinct cells as text, in the order of their first rows. Also returns, for each
+    row, the place of its cell in this list.
+    """
+    encoded = column.dictionary_encode().unify_dictionaries().combine_chunks()
+    return texts(encoded.dictionary), encoded.indices.to_numpy()

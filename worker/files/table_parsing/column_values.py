@@ -1,0 +1,319 @@
+"""Reads the cells of one column as numbers, categories or names."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, NamedTuple, NoReturn, Self
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute
+
+from fluffle.schemas import UserError
+from fluffle.worker.data.raw_table import Rule
+from fluffle.worker.data.spellings import alike
+from fluffle.worker.files.reading_summary import several
+from fluffle.worker.files.table_formats import cell_parsing
+from fluffle.worker.files.table_formats.sheet import ENCODE
+from fluffle.worker.files.table_parsing import arrow_columns
+from fluffle.worker.files.table_parsing.error_hints import Remedies
+from fluffle.worker.files.table_parsing.file_table import SAMPLE_ROWS, FileTable
+from fluffle.worker.type_aliases import ArrowColumn
+
+#: Text such as 1.234 or 1,234: a number with three decimals, or a number above a thousand.
+_THOUSAND = r"^\s*[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}\s*$"
+#: A long number as spreadsheets save it: with 15 digits, so that the last digits are lost.
+_SHORTENED = re.compile(r"\d(?:[.,]\d+)?E\+\d+|\d{16}\.0", re.IGNORECASE)
+_WITH_COMMA = re.compile(r"-?[0-9]+,[0-9]+")
+_CODE = re.compile(r"0[0-9]+")
+#: The limit up to which float32 can represent all whole numbers exactly.
+_EXACT = 2**24
+#: This whole number and smaller numbers often stand for a missing value.
+_PLACEHOLDER = -9
+#: The numbers 99, 999, 9999 and so on often stand for a missing value.
+_NINES = 99
+
+
+class Values(NamedTuple):
+    """The cells of a column as an array, shape (rows,), and their unit or ""."""
+
+    array: NDArray[Any]
+    unit: str = ""
+
+
+class Column:
+    """One column of the examples. An error about a cell names its line and column."""
+
+    def __init__(self, table: FileTable, place: int, rows: NDArray[np.int64] | None = None) -> None:
+        """rows: those of the sheet. Default: all examples."""
+        self._rows = table.rows if rows is None else rows
+        self._table = table
+        self._sheet = table.sheet
+        self._place = place
+        self._name = table.sheet.names[place]
+        self._remedies = Remedies(table, place)
+
+    @classmethod
+    def named(cls, table: FileTable, name: str) -> Self:
+        """Raises: UserError if the table has no such column, or several."""
+        return cls(table, table.place_of(name))
+
+    def numbers(self, dtype: type[np.generic] = np.float32) -> Values:
+        """Returns finite numbers."""
+        if arrow_columns.is_numeric(self._cells):
+            values = Values(np.asarray(self._cells.to_numpy()))
+        elif not arrow_columns.is_text(self._cells):
+            kind = self._cells.type
+            what = "dates" if pa.types.is_temporal(kind) else f"cells of type {kind}"
+            self._refuse(0, f"the column has {what}, not numbers. {self._remedies.other_column()}")
+        # Do not trim the column first, because trimming takes longer than reading the numbers.
+        elif (plain := self._cast(self._cells, whole=False)) is not None:
+            values = Values(plain)
+        else:
+            values = self._required_numbers(whole=False)
+        array = values.array
+        if dtype is np.float32:
+            self._warn_of_lost_digits(array)
+            array = arrow_columns.single(array)
+        return Values(self._finite(array.astype(dtype, copy=False)), values.unit)
+
+    def present(self, rule: Rule) -> tuple[NDArray[np.bool_], Column]:
+        """Returns which examples have a value, and the column of these. Raises: UserError for a
+        cell that ``missing=`` names, if the rule does not say what to do with it.
+        """
+        gaps = np.zeros(len(self._rows), bool)
+        if not (rule.takes_gaps or rule.column.missing):
+            return ~gaps, self
+        column = arrow_columns.cells_of(self._sheet.columns[self._place], self._rows)
+        has_numbers = rule.column.categories is None
+        if arrow_columns.is_text(column):
+            words, rows = arrow_columns.coded(column.fill_null(""))
+            mark = self._table.wanted.decimal or self._sheet.mark
+            named = rule.column.missing
+            are_gaps = [cell_parsing.is_gap(word, named, has_numbers, mark) for word in words]
+            gaps = np.array(are_gaps)[rows]
+        else:
+            for cell in ("", *rule.column.missing):
+                gaps |= arrow_columns.equal_to(column, cell)
+        if self._place in self._sheet.uncomputed:
+            gaps &= ~arrow_columns.bare(
+                column, ""
+            )  # these are refused as formulas without a result
+        if gaps.any() and not rule.takes_gaps:
+            row = int(gaps.argmax())
+            self._refuse(
+                row, self._remedies.missing(arrow_columns.texts(column.slice(row, 1))[0].strip())
+            )
+        return ~gaps, Column(self._table, self._place, self._rows[~gaps])
+
+    def variety(self) -> int:
+        """Returns the number of different cells; 0 for lists, which cannot be compared."""
+        column = arrow_columns.cells_of(self._sheet.columns[self._place], self._rows)
+        return 0 if column.type.num_fields else len(column.unique())
+
+    def words(self) -> tuple[list[str], NDArray[Any]]:
+        """Returns categories, and each row's place among them."""
+        distinct, rows = self._coded_names()
+        if arrow_columns.is_numeric(self._cells):
+            self._warn_of_lost_spelling({*map(alike, distinct)})
+        return [self._category(word) for word in distinct], rows
+
+    def _warn_of_lost_spelling(self, numbers: set[str]) -> None:
+        """Warn if one of these numbers can be two categories, such as 250.1 and 250.10."""
+        spelling: dict[str, str] = {}
+        for word in self._table.rules[self._place].column.categories or ():
+            other = spelling.setdefault(alike(word), word)
+            if other != word and alike(word) in numbers:
+                self._warn(
+                    f"the cells are numbers, so the categories {other!r} and {word!r} cannot be "
+                    "told apart. Pass the original file, or give pandas dtype=str"
+                )
+
+    def _category(self, cell: str) -> str:
+        """As ``cells.category``, and a decimal comma becomes a point unless the user lists it."""
+        word = cell_parsing.category(cell)
+        listed = self._table.rules[self._place].column.categories or ()
+        if _WITH_COMMA.fullmatch(word) and word not in listed and self._table.has_decimal_comma:
+            return word.replace(",", ".")
+        return word
+
+    def identifiers(self, kind: str) -> NDArray[np.str_]:
+        """Returns each row's client, group or time as the file spells them."""
+        names = self._names()
+        for name in np.unique(names).tolist():
+            if _SHORTENED.fullmatch(name):
+                self._refuse(
+                    int(np.argmax(names == name)),
+                    f"a program saved this long number as {name}, so several {kind}s may now have "
+                    f"the same name. Export the column as text, or name another column in {kind}=.",
+                )
+        return names
+
+    @cached_property
+    def _cells(self) -> ArrowColumn:
+        """The cells. Raises: UserError if a column of numbers has an empty cell."""
+        column = arrow_columns.cells_of(self._sheet.columns[self._place], self._rows)
+        if arrow_columns.is_text(column):
+            return column.fill_null("")
+        if column.null_count:
+            row = int(np.flatnonzero(column.is_null().to_numpy())[0])
+            self._refuse(row, self._remedies.missing(""))
+        return column
+
+    @cached_property
+    def trimmed(self) -> ArrowColumn:
+        """The cells of the example rows, without blanks around text."""
+        return (
+            compute.utf8_trim_whitespace(self._cells)
+            if arrow_columns.is_text(self._cells)
+            else self._cells
+        )
+
+    def _names(self) -> NDArray[np.str_]:
+        """Returns a column as text. Raises: UserError for an empty or unreadable cell."""
+        words, rows = self._coded_names()
+        names: NDArray[np.str_] = np.array(words, np.str_)[rows]
+        return names
+
+    def _coded_names(self) -> tuple[list[str], NDArray[Any]]:
+        if self._cells.type.num_fields:
+            self._refuse(
+                0, f"the cells have the type {self._cells.type}. {self._remedies.other_column()}"
+            )
+        distinct, rows = arrow_columns.coded(self.trimmed)
+        words = [*map(cell_parsing.seen, distinct)]
+        is_float = pa.types.is_floating(self._cells.type)
+        for code, word in enumerate(words):
+            if not word or (is_float and word == "nan"):
+                self._refuse(int(np.argmax(rows == code)), self._remedies.missing(""))
+            if self._sheet.is_code_page and not word.isascii():
+                why = f"{word!r} is not text in utf-8: {ENCODE}"
+                self._refuse(int(np.argmax(rows == code)), why)
+        return words, rows
+
+    def _cast(self, column: ArrowColumn, whole: bool) -> NDArray[Any] | None:
+        """Returns plain numbers with one decimal mark. None: the cells must be read one by one.
+
+        whole: whether to return int64 if all numbers are whole.
+        """
+
+        def has(mark: str) -> bool:
+            return bool(compute.any(compute.match_substring(column, mark)).as_py())
+
+        mark = self._table.wanted.decimal or self._sheet.mark
+        if mark is None and arrow_columns.matching(column, _THOUSAND).any():
+            return None
+        if mark != "." and has(","):
+            if has("."):
+                return None
+            column = compute.replace_substring(column, ",", ".")
+        elif mark == "," and has("."):
+            return None
+        # Only the cast to whole numbers reads 0x1F.
+        for kind in [pa.int64(), pa.float64()] if whole else [pa.float64(), pa.int64()]:
+            with suppress(pa.ArrowInvalid):
+                array: NDArray[Any] = column.cast(kind).to_numpy()
+                return array if array.dtype.kind == "i" else arrow_columns.single(array)
+        return None
+
+    def _parsed(self, whole: bool) -> Values:
+        """Returns the numbers in a column of text. Raises: NoNumber; UserError."""
+        if (array := self._cast(self.trimmed, whole)) is not None:
+            return Values(array)
+        words, rows = arrow_columns.coded(self.trimmed)
+        if cell_parsing.are_truths(words):
+            return Values(
+                np.array([cell_parsing.TRUTH_VALUES[word.lower()] for word in words], np.int64)[
+                    rows
+                ]
+            )
+        table = self._table
+        try:
+            numbers = cell_parsing.plain(
+                words, table.wanted.decimal, lambda: table.likely_marks(words)
+            )
+        except cell_parsing.NoNumber:
+            raise
+        except cell_parsing.Unclear as error:
+            self._refuse_cell(error.cell, str(error))
+        if numbers.doubt:
+            self._warn(numbers.doubt)
+        values = arrow_columns.single(np.array(numbers.spelled, np.float64))
+        if whole:
+            with suppress(pa.ArrowInvalid):
+                values = pa.array(numbers.spelled, pa.string()).cast(pa.int64()).to_numpy()
+        return Values(values[rows], numbers.unit)
+
+    def _required_numbers(self, whole: bool) -> Values:
+        """As ``_parsed``, but each error names its line and a remedy."""
+        try:
+            return self._parsed(whole)
+        except cell_parsing.NoNumber as error:
+            self._refuse_cell(error.cell, self._remedies.no_number(error))
+
+    def _finite(self, array: NDArray[Any]) -> NDArray[Any]:
+        """Returns the array. Raises: UserError for the first row with NaN or infinity."""
+        if len(wrong := np.flatnonzero(~np.isfinite(array))):
+            row = int(wrong[0])
+            cell = str(self.trimmed[row])
+            self._refuse(
+                row, f"{cell} is not a finite 32-bit number. {self._remedies.correct(cell)}"
+            )
+        self._warn_of_placeholder(array)
+        return array
+
+    def _warn(self, said: str) -> None:
+        """Add a warning about this column."""
+        self._table.doubts.append(
+            f"{self._name}: {said}".replace(ascii(cell_parsing.OWN)[1:-1], "")
+        )
+
+    def _warn_of_lost_digits(self, array: NDArray[Any]) -> None:
+        """Warn if 007 is read as a number, or if float32 rounds two numbers to one."""
+        first = self._cells[:SAMPLE_ROWS]
+        if arrow_columns.is_text(first) and arrow_columns.has_codes(first):
+            code = next(filter(_CODE.fullmatch, compute.utf8_trim_whitespace(first).to_pylist()))
+            self._warn(f"{code} is read as {int(code)}")
+        if len(array) and float(np.abs(array).max()) >= _EXACT:
+            with suppress(pa.ArrowInvalid):
+                exact = np.unique(self._cells.cast(pa.int64()).to_numpy())
+                same = np.flatnonzero(np.diff(arrow_columns.single(exact)) == 0)
+                if len(same):
+                    lower, upper = exact[same[0] : same[0] + 2]
+                    self._warn(
+                        f"{lower} and {upper} are the same 32-bit number. If the difference "
+                        "matters, subtract a constant from the column"
+                    )
+
+    def _warn_of_placeholder(self, array: NDArray[Any]) -> None:
+        """Warn if the column has a number that often stands for a missing value. For example,
+        -999 may be the only negative value, or 999 may be far above all other values.
+        """
+        if array.dtype.kind not in "iuf":
+            return
+        lowest = array.min(initial=0)
+        highest = array.max(initial=0)
+        is_nines = highest >= _NINES and not highest % 1 and not f"{highest:.0f}".strip("9")
+        if lowest <= _PLACEHOLDER and not lowest % 1 and array[array < 0].max() == lowest:
+            placeholder = int(lowest)
+        elif is_nines and array[array < highest].max(initial=0) < highest / 5:
+            placeholder = int(highest)
+        else:
+            return
+        rows = several(int((array == placeholder).sum()), "row")
+        said = f"{placeholder} in {rows} is read as a number"
+        remedy = self._remedies.placeholder(placeholder)
+        self._warn(f"{said}. If it means a missing value, {remedy}")
+
+    def _refuse_cell(self, cell: str, why: str) -> NoReturn:
+        """Raises: UserError for the first row that has this cell."""
+        words, rows = arrow_columns.coded(self.trimmed)
+        self._refuse(int(np.argmax(rows == words.index(cell))), why)
+
+    def _refuse(self, row: int, why: str) -> NoReturn:
+        where = self._sheet.place(int(self._rows[row]))
+        why = why.replace(ascii(cell_parsing.OWN)[1:-1], "")
+        raise UserError(f"{self._table.source}, {where}, column {self._name!r}: {why}")

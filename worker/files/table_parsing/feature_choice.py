@@ -1,0 +1,102 @@
+"""Chooses the columns of a table from which a model learns."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from fluffle.worker.files.reading_summary import several, some
+from fluffle.worker.files.table_formats.sheet import Sheet
+from fluffle.worker.files.table_parsing import arrow_columns
+from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_parsing.file_table import FileTable
+from fluffle.worker.type_aliases import ArrowColumn
+
+#: The names that pandas gives to a column of row numbers. The first name is in files that pandas
+#: saved. The second name appears when pandas reads a column without a name.
+_INDEX = re.compile(r"__index_level_\d+__")
+_UNNAMED = re.compile(r"(?:Unnamed: \d+(?:\.\d+)*)?")
+
+
+class FeatureChoice(NamedTuple):
+    """What becomes of the columns that are not the target, the client, the group or the time."""
+
+    features: list[str]
+    #: Phrases about all other columns, such as "2 empty columns".
+    left_out: list[str]
+    #: The columns that ``features=`` leaves out.
+    unread: list[str]
+
+
+def choose_features(table: FileTable, may_be_empty: Callable[[str], bool]) -> FeatureChoice:
+    """may_be_empty: says for a column's name whether it is a feature even without a value."""
+    listed = table.wanted.features
+    features = list(listed or ())
+    left_out = []
+    empty = []
+    unused = []
+    for place, name in enumerate(table.sheet.names):
+        if place in table.named:
+            continue
+        if _is_empty(table.sheet, place) and not (name and may_be_empty(name)):
+            empty.append(name)
+        elif not table.wanted.keep_index and (index := _kind_of_index(table, place)):
+            left_out.append(f"column {name or place + 1} ({index})")
+        elif listed is not None or name in table.sheet.from_folders:
+            unused.append(name or str(place + 1))
+        else:
+            features.append(name)
+    if "" in features and not table.wanted.keep_index:
+        table.doubts.append(
+            f"column {table.sheet.names.index('') + 1} has no name, and is read as a feature. "
+            "To leave it out, list the others in features=[…]"
+        )
+    if empty:
+        names = some([name for name in empty if name])
+        left_out.append(several(len(empty), "empty column") + (f" ({names})" if names else ""))
+    if unused:
+        left_out.append(f"{several(len(unused), 'column')} ({some(unused)})")
+    return FeatureChoice(features, left_out, unused)
+
+
+def _is_empty(sheet: Sheet, place: int) -> bool:
+    if place in sheet.uncomputed:
+        return False
+    column = sheet.columns[place]
+    return bool(arrow_columns.bare(column[:1], "").all() and arrow_columns.bare(column, "").all())
+
+
+def _kind_of_index(table: FileTable, place: int) -> str:
+    """If the column only identifies the rows, returns how, such as "row numbers". Else ""."""
+    name = table.sheet.names[place]
+    column = Column(table, place)
+    if _INDEX.fullmatch(name):
+        return "row numbers"
+    if name in table.sheet.index:
+        return "pandas' index"
+    # If a column without a name is not the first one, unique numbers may not be row numbers.
+    in_any_order = not place or bool(name)
+    if _UNNAMED.fullmatch(name) and _are_row_numbers(column.trimmed, in_any_order):
+        return "row numbers"
+    if not name and not place and _are_row_names(column.trimmed):
+        return "row names"
+    return ""
+
+
+def _are_row_names(column: ArrowColumn) -> bool:
+    return arrow_columns.is_text(column) and len(column.unique()) == len(column)
+
+
+def _are_row_numbers(column: ArrowColumn, in_any_order: bool) -> bool:
+    """Row numbers count up, and may restart at 0. in_any_order: or they are only unique."""
+    try:
+        numbers = column.cast(pa.int64()).to_numpy()
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        return False
+    if in_any_order and len(np.unique(numbers)) == len(numbers):
+        return True
+    return bool(np.all((np.diff(numbers) == 1) | (numbers[1:] == 0)))

@@ -1,0 +1,83 @@
+"""Reads the features of tables by their rules, and encodes them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluffle.schemas import UserError
+from fluffle.schemas.metadata.table_encoding import MAX_CATEGORIES, ColumnEncoding
+from fluffle.worker.data.raw_table import Encoded, RawTable, Rule
+from fluffle.worker.data.reading_context import check_may_learn
+from fluffle.worker.files.table_parsing.column_values import Column
+from fluffle.worker.files.table_parsing.file_table import FileTable
+
+#: So many different cells are too many categories, even if some differ only in blanks.
+_MAX_CELLS = 10 * MAX_CATEGORIES
+
+
+class Features:
+    """The features of one or several files. A word has the same number in all files."""
+
+    def __init__(self, rules: Sequence[Rule]) -> None:
+        self.rules = rules
+        self.names = [rule.column.name for rule in rules]
+        self._codes: list[dict[str, int]] = [{} for _ in rules]
+
+    def read(self, table: FileTable) -> tuple[NDArray[np.float32], dict[str, str]]:
+        """Returns values as in ``RawTable``, and each column's unit or ""."""
+        table.use(self.rules)
+        values = np.full((len(table.rows), len(self.rules)), np.nan, np.float32)
+        units = {}
+        for feature, rule in enumerate(self.rules):
+            name = rule.column.name
+            whole = Column.named(table, name)
+            # Counted first, because looking at each word of a free text would take long.
+            if rule.column.categories is not None and whole.variety() > _MAX_CELLS:
+                raise self._too_many(feature, table.source)
+            has_value, column = whole.present(rule)
+            if not has_value.any():
+                continue
+            if rule.column.categories is None:
+                values[has_value, feature], units[name] = column.numbers()
+            else:
+                words, rows = column.words()
+                values[has_value, feature] = self._coded(feature, words, table.source)[rows]
+        return values, units
+
+    def _coded(self, feature: int, words: Sequence[str], source: str) -> NDArray[np.intp]:
+        codes = self._codes[feature]
+        numbers = [codes.setdefault(word, len(codes)) for word in words]
+        if len(codes) > MAX_CATEGORIES:
+            raise self._too_many(feature, source)
+        return np.array(numbers, np.intp)
+
+    def _too_many(self, feature: int, source: str) -> UserError:
+        return UserError(
+            f"{source}: the column {self.names[feature]!r} has more than {MAX_CATEGORIES:,} "
+            "categories. Join the rare ones, or list the other columns in features=[…]."
+        )
+
+    def encoded(
+        self, values: NDArray[np.float32], units: Mapping[str, str], source: object
+    ) -> Encoded | None:
+        """Returns all files' values with their encoding; None if they are the inputs already."""
+        if all(rule == Rule(ColumnEncoding(name=rule.column.name)) for rule in self.rules):
+            return None
+        rules = tuple(_with_unit(rule, units, source) for rule in self.rules)
+        table = RawTable(values, tuple(map(tuple, self._codes)), rules)
+        check_may_learn(table, source)
+        return Encoded(table, table.encoding())
+
+
+def _with_unit(rule: Rule, units: Mapping[str, str], source: object) -> Rule:
+    column = rule.column
+    unit = units.get(column.name) or column.unit
+    if column.unit not in ("", unit):
+        raise UserError(
+            f"{source}: column {column.name!r} has the unit {unit}, but the training data have "
+            f"{column.unit}. Use the same unit."
+        )
+    return rule._replace(column=column.model_copy(update={"unit": unit}))

@@ -1,0 +1,173 @@
+"""The facts and warnings about a table's examples, for ``ClientData.understood``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import permutations
+from pathlib import Path
+
+import numpy as np
+
+from fluffle.worker.data.alignment import description_of
+from fluffle.worker.data.client_data import ClientData
+from fluffle.worker.data.column_summaries import MAX_CLIENTS
+from fluffle.worker.data.description_diff import MIN_VALUES
+from fluffle.worker.data.groups import doubts_about_sharing, doubts_about_size
+from fluffle.worker.data.raw_table import Encoded
+from fluffle.worker.data.spellings import PART
+from fluffle.worker.files.reading_summary import counts_rows, is_code_of, numbers_of, several, some
+from fluffle.worker.files.table_formats import cell_parsing
+from fluffle.worker.files.table_formats.sheet import ColumnRequest
+from fluffle.worker.files.table_parsing.features import Features
+from fluffle.worker.files.table_parsing.name_warnings import doubts_about_gaps
+
+#: With fewer rows, it is normal that many rows have their own class.
+_FEW = 8
+#: With more classes, it is normal that each client lacks some.
+_MAX_CODES = 5
+
+
+def facts_about_examples(
+    wanted: ColumnRequest, features: Sequence[str], data: ClientData, units: Mapping[str, str]
+) -> Iterator[str]:
+    """Yields the parts of ``ClientData.understood`` that describe the examples."""
+    yield several(len(data.y), "row")
+    learnt = [f"{name} in {units[name]}" if name in units else name for name in features]
+    yield f"{'feature' if len(features) == 1 else 'features'} {some(learnt)}"
+    if data.classes:
+        kind = numbers_of(data.classes)
+    elif data.y.dtype.kind == "i":
+        kind = f"whole numbers from {data.y.min()} to {data.y.max()}"
+    else:
+        kind = "a number" if isinstance(wanted.target, str) else "numbers"
+    if unit := units.get(wanted.targets[0]):
+        kind += f", in {unit}"
+    yield f"target {some(wanted.targets)} ({kind})"
+    if data.owners is not None:
+        yield f"{several(len(data.clients), 'client')} by {wanted.client or 'file'}"
+    if (groups := description_of(data.examples).groups) is not None:
+        yield f"{several(len({*groups.tolist()}), 'group')} by {wanted.group}"
+
+
+def facts_about_encoding(encoded: Encoded) -> Iterator[str]:
+    """Yields the parts of ``ClientData.understood`` that describe the encoding."""
+    columns = encoded.encoding.columns
+    listed = [f"{one.name} ({some(one.categories, 5)})" for one in columns if one.categories]
+    if listed:
+        yield f"categories of {some(listed)}"
+    gaps = np.isnan(encoded.table.values).sum(axis=0).tolist()
+    empty = [f"{count:,} of {one.name}" for one, count in zip(columns, gaps, strict=True) if count]
+    if empty:
+        yield f"empty cells: {some(empty)}"
+    if scaled := sum(one.standardize is not None for one in columns):
+        yield f"{several(scaled, 'column')} standardised"
+    yield several(len(encoded.encoding.inputs), "input")
+
+
+def doubts_about_columns(
+    wanted: ColumnRequest, features: Features, data: ClientData
+) -> Iterator[str]:
+    """Yields warnings about columns that are probably not meant as features or as the target."""
+    remedy = "choose other columns with features=[…]"
+    for rule, column in zip(features.rules, data.x.T, strict=True):
+        name = rule.column.name
+        if isinstance(wanted.target, str) and is_code_of(column, data.y):
+            yield (
+                f"{name} has one value for each value of {wanted.target}. If it is a copy of "
+                f"the target, {remedy}"
+            )
+        if rule.column.categories is not None:
+            if len(column) >= _FEW and 2 * len(np.unique(column)) > len(column):
+                yield f"almost every row has its own category of {name}. If it is a name, {remedy}"
+        elif wanted.features is None and not wanted.keep_index and counts_rows(column):
+            yield f"{name} goes up by 1 from row to row. If it is a row number, {remedy}"
+    if data.classes and len(data.y) >= _FEW and 2 * len(np.unique(data.y)) > len(data.y):
+        yield f"almost every row has its own class of {wanted.target}. Check the target"
+
+
+def doubts_about_codes(wanted: ColumnRequest, data: ClientData) -> Iterator[str]:
+    """Yields a warning if a client lacks the most frequent class of another, and has a class that
+    the other lacks.
+    """
+    if not wanted.may_take_classes or len(data.clients) > MAX_CLIENTS:
+        return
+    codes: dict[str, Counter[str]] = {}
+    for number, client in enumerate(data.clients):
+        labels, counts = np.unique(data.y[data.owners == number], return_counts=True)
+        if len(labels) > _MAX_CODES:
+            return
+        if len(labels) > 1 and counts.sum() >= MIN_VALUES:
+            names = [data.classes[one] if data.classes else f"{one:g}" for one in labels]
+            codes[client] = Counter(dict(zip(names, counts, strict=True)))
+    for pair in permutations(codes, 2):
+        own, other = (codes[client] for client in pair)
+        if own.most_common()[0][0] not in other and other.keys() - own.keys():
+            first, second = (f"{some([*codes[one]])} at {one}" for one in sorted(pair))
+            confirm = "classes=[…]" if data.classes else 'target_kind="numbers"'
+            yield (
+                f"{wanted.target} has {first}, but {second}. If they mean the same, write the same "
+                f"codes for all clients. Otherwise, confirm them with {confirm}"
+            )
+            return
+
+
+def doubts_about_groups(
+    wanted: ColumnRequest, data: ClientData, dropping: Callable[[str, str], str]
+) -> Iterator[str]:
+    """Yields warnings about names that may not stand for one patient, device or author."""
+    if wanted.group is None or data.groups is None:
+        return
+    gaps = [*doubts_about_gaps(wanted.group, data.groups, "group", dropping)]
+    yield from gaps or doubts_about_size(data.groups)
+    # With times, every split depends on it. Otherwise, ``split`` warns if it does.
+    if wanted.time and data.owners is not None and data.shared_groups is None:
+        yield from doubts_about_sharing(data.groups, data.owners)
+
+
+def doubts_about_encoding(encoded: Encoded, path: Path) -> Iterator[str]:
+    """Yields warnings about the categories, and about a test file with its own encoding."""
+    is_part = path.is_file() or PART.fullmatch(path.name)
+    parts = PART.findall(path.name) if is_part else []
+    if encoded.table.learns and parts and not parts[-1].lower().startswith("train"):
+        yield (
+            "the encoding comes from this table. If these are test examples, read them with "
+            "like=train"
+        )
+    yield from doubts_about_words(encoded)
+
+
+def doubts_about_words(encoded: Encoded) -> Iterator[str]:
+    """Yields warnings about categories that may be meant in another way."""
+    table = encoded.table
+    yield from table.unknown(encoded.encoding)
+    yield from table.respelled(encoded.encoding)
+    yield from _emptied(encoded)
+    for rule, column in zip(table.rules, encoded.encoding.columns, strict=True):
+        if "categories" not in rule.to_learn:
+            continue
+        words = [word for word in column.categories or () if word != column.fill]
+        if gaps := [word for word in words if cell_parsing.may_be_missing(word)]:
+            yield (
+                f"{column.name}: {gaps[0]} is read as a category. If it means a missing value, add "
+                f"missing={gaps!r}"
+            )
+        if both := cell_parsing.two_spellings(words):
+            yield (
+                f"{column.name}: {both[0]!r} and {both[1]!r} are each read as a category. If they "
+                "mean the same, use one spelling"
+            )
+
+
+def _emptied(encoded: Encoded) -> Iterator[str]:
+    """Yields a warning for each column whose empty cells may have been a category such as None."""
+    rows = encoded.table.rows_by_category(encoded.encoding)
+    for column, values in zip(encoded.encoding.columns, encoded.table.values.T, strict=True):
+        absent = [word for word in column.categories or () if not rows[column.name][word]]
+        lost = [word for word in absent if cell_parsing.is_missing(word) and word != column.fill]
+        if lost and (empty := int(np.isnan(values).sum())):
+            yield (
+                f"{column.name}: the table has {several(empty, 'empty cell')}, but never the "
+                f"category {lost[0]!r}. If pandas has read this word as empty, pass the original "
+                "file, or give pandas keep_default_na=False"
+            )

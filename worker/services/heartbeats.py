@@ -1,0 +1,118 @@
+"""Decides which events a worker sends during its work. These events say that a training takes long,
+and that the worker is alive.
+
+These events are for people who watch a run, and let a round wait for a slow client. They may be
+lost. Workers do not report short trainings, so that thousands of workers cost the aggregator
+little.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from fluffle.schemas.hang_timeout import WORKER_WARNING_S
+from fluffle.schemas.wire.stall_header import Stillness
+from fluffle.schemas.wire.transfer_progress import Progress
+from fluffle.worker.services.hang_watchdog import Patience, Watch
+from fluffle.worker.training.progress import Stretch, beating
+
+#: The time in seconds after which a worker reports a training.
+LONG_S = 2.0
+#: The time in seconds after which a worker reports a long training again. At the same
+#: interval, a worker without long trainings reports that it is alive.
+AGAIN_S = 60.0
+#: The same during a transfer, whose progress people watch.
+OFTEN_S = 5.0
+_REMEDY = (
+    "If this is longer than it should take, check the code and the drive with the data, then stop "
+    "this process and start it again."
+)
+
+
+class LongTraining(NamedTuple):
+    """What a worker reports about a training."""
+
+    client: str
+    stillness: Stillness
+
+
+@dataclass(eq=False)
+class _Turn:
+    client: str
+    watch: Watch
+    #: The times of the next look at its progress, and of its next report.
+    look_at: float
+    report_at: float
+
+
+class AtWork:
+    """Knows which clients a worker is training now, and when the worker should report these
+    trainings to the aggregator. Thread-safe.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        """clock: returns the time in seconds since an arbitrary moment."""
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._turns: list[_Turn] = []
+        self._patience = Patience(WORKER_WARNING_S, _REMEDY)
+        self._quiet_since = clock()
+
+    def forget_pauses(self) -> None:
+        """Call this for a new run, whose trainings may have other pauses."""
+        with self._lock:
+            self._patience.forget()
+
+    @contextmanager
+    def on(self, client: str) -> Iterator[None]:
+        """Inside this context, this thread's work counts as the client's training."""
+        with beating() as pulse:
+            watch = Watch(pulse, f"client {client}", self._patience, self._clock)
+            due = self._clock() + LONG_S
+            turn = _Turn(client, watch, due, due)
+            with self._lock:
+                self._turns.append(turn)
+            try:
+                yield
+            finally:
+                with self._lock:
+                    self._turns.remove(turn)
+                    watch.end()
+
+    def if_all_hang(self) -> list[str]:
+        """Returns the clients that are being trained if all of them are in a long pause."""
+        with self._lock:
+            pauses = [turn.watch.look(None).seconds for turn in self._turns]
+            is_long = min(pauses, default=0) >= self._patience.seconds
+            return [turn.client for turn in self._turns] if is_long else []
+
+    def news(self, transfer: Progress | None = None) -> list[LongTraining | None]:
+        """Returns the trainings that take long and should be reported to the aggregator now. If an
+        entry is None, the worker should only report that it is alive.
+
+        transfer: the worker's present download or upload.
+        """
+        now = self._clock()
+        found = list[LongTraining | None]()
+        with self._lock:
+            for turn in self._turns:
+                # Without its model, a turn is reported only during a transfer, so that the
+                # aggregator publishes a lost model again.
+                has_model = turn.watch.pulse.stretch is not Stretch.DOWNLOAD
+                is_due = now >= turn.report_at and (has_model or transfer is not None)
+                if is_due or now >= turn.look_at:
+                    turn.look_at = now + OFTEN_S
+                    stillness = turn.watch.look(transfer)
+                if is_due:
+                    turn.report_at = now + AGAIN_S
+                    found.append(LongTraining(turn.client, stillness))
+        if not found and now - self._quiet_since >= (OFTEN_S if transfer else AGAIN_S):
+            found.append(None)
+        if found:
+            self._quiet_since = now
+        return found
